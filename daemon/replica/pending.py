@@ -10,7 +10,7 @@ Locking: every method runs on the event loop. One task calls `commit`, and it do
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -46,6 +46,17 @@ class PendingVersion:
     def proven(self) -> bool:
         """False, since it has no bytes to check yet."""
         return False
+
+
+def steps_to_mark(routes: Iterable[Transition], held: Iterable[bytes], mark: Mark | None) -> tuple[Transition, ...]:
+    """Return the steps from one of the `held` manifests to the high-water mark, or none if there is no such chain."""
+    steps = [each for each in routes if each.kind is Route.STEP and each.source]
+    return (plan_route(set(held), mark.manifest, steps, size_of) if mark else None) or ()
+
+
+def has_metadata(store: ChunkStore, patch: Transition) -> bool:
+    """Return whether a patch's metadata is stored. Unlike the swarm, the store knows that from the start."""
+    return all(store.has(name) for part in patch.parts for ref in part.blobs for name, _ in ref.chunks)
 
 
 class PendingChain:
@@ -89,10 +100,17 @@ class PendingChain:
 
     def restore(self) -> None:
         """Find the chain that an earlier process committed. Chunks that it has lost since are fetched again."""
-        base, mark = self.base(), self._slots.mark.saved
-        if self._slots.on_demand and base is not None and mark is not None:
-            steps = [each for each in self._driver.swarm.gossip.routes(base.stream) if each.kind is Route.STEP]
-            self.steps = plan_route({base.manifest}, mark.manifest, [s for s in steps if s.source], size_of) or ()
+        if self._slots.on_demand:
+            self.steps = self._to_mark()
+
+    def left_over(self) -> tuple[Transition, ...]:
+        """Return the stored steps that were pending when this host began to rebuild at each step."""
+        steps = () if self._slots.on_demand else self._to_mark()
+        return steps if all(has_metadata(self._store, step) for step in steps) else ()
+
+    def _to_mark(self) -> tuple[Transition, ...]:
+        base, routes = self.base(), self._driver.swarm.gossip.routes(self._slots.stream)
+        return steps_to_mark(routes, [base.manifest], self._slots.mark.saved) if base else ()
 
     def trim(self) -> None:
         """Forget the steps that the newest slot has taken, or all if they no longer lead on from it."""

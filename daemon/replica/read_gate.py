@@ -117,7 +117,8 @@ class ReadGate:
         if self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in slots):
             return True
         # The steps that were pending before this host began to rebuild at each step are about to be applied.
-        return bool(slots) and not self._slots.on_demand and bool(self._view.planned(self._slots.stream))
+        is_coming = self._schedule.route or self._schedule.rebuilding or self._view.planned(self._slots.stream)
+        return bool(slots) and not self._slots.on_demand and bool(is_coming)
 
     async def _take_hashed(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
         """Return `take()`, after hashing `version` (None for the current one) if it is refused as unhashed."""

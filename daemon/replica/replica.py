@@ -155,6 +155,8 @@ class Replica:
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
         self.pending.restore()
+        if steps := self.pending.left_over():  # the planned chain may avoid them, and lead to a version that is lost
+            self.route_ready(steps)
         if self.versions.held():
             self.deltas.resume(list(self._driver.swarm.gossip.routes(self.stream)))
         self.versions.advertise_with_head()
@@ -164,6 +166,8 @@ class Replica:
         if self.on_demand:
             self.rebuilds.offer(route)
             return
+        if route and self.slots.mark.is_above((route[-1].epoch, route[-1].version)):
+            return  # its commit would be refused
         self.schedule.route = route or None  # an empty chain means that the latest version is here
         self.schedule.wake()
 
