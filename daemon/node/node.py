@@ -170,7 +170,7 @@ class Node:
         room = Reservations(space, chunks, self._slots_of)
         self.driver.swarm.downloader.planner.room = room.ask
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
-        self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage)
+        self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
         self._mirroring = None
         if config.mirror.url:
             self._mirroring = MirrorService(

@@ -11,13 +11,17 @@ from typing import Final
 import structlog
 
 from ....protocol.wire.manifest import Transition
+from ....storage.catalog.database import Catalog
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import StorageError
+from ....storage.files import Files
 from ....storage.scrub import ChunkScrub, scrub_chunks
+from ....storage.slots.disk.state import stored_manifests
 from ....storage.slots.manager import Slot
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
 from ...runtime.threads import in_thread
+from ..pending import has_metadata, steps_to_mark
 from ..replica import Replica
 from .reservations import Reservations
 from .retention import Retention
@@ -29,7 +33,10 @@ RETENTION_S: Final = 30.0
 
 
 class Maintenance:
-    """The node's maintenance loops. Each runs until cancelled; `replicas` is a live view."""
+    """The node's maintenance loops. Each runs until cancelled; `replicas` is a live view.
+
+    `catalog` has the high-water marks, without which the pending steps of unfollowed streams are not kept.
+    """
 
     def __init__(
         self,
@@ -39,7 +46,9 @@ class Maintenance:
         room: Reservations,
         retention: Retention,
         storage: Storage,
+        catalog: Catalog | None = None,
     ) -> None:
+        self._catalog = catalog
         self._driver = driver
         self._replicas = replicas
         self._store = store
@@ -103,7 +112,17 @@ class Maintenance:
                 await self._retention.sweep(pending=self._pending())
 
     def _pending(self) -> list[Transition]:
-        return [step for replica in self._replicas.values() for step in replica.pending.steps]
+        steps = [step for replica in self._replicas.values() for step in replica.pending.steps]
+        idle = self._driver.swarm.gossip.streams.keys() - self._replicas.keys()
+        return steps + [patch for stream in idle for patch in self._left_pending(stream)]
+
+    def _left_pending(self, stream: str) -> list[Transition]:
+        """Return an unfollowed stream's pending steps, and the patches whose metadata verifies its slot."""
+        held = stored_manifests(Files(), self._storage.slot_dir / stream)
+        routes = self._driver.swarm.gossip.routes(stream)
+        steps = steps_to_mark(routes, held, self._catalog.mark(stream)) if held and self._catalog else ()
+        to_slot = [each for each in routes if steps and each.target == steps[0].source]
+        return [patch for patch in (*to_slot, *steps) if has_metadata(self._store, patch)]
 
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""

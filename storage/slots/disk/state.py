@@ -13,6 +13,7 @@ in a file of its own, because it is long and seldom changes.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
@@ -108,6 +109,15 @@ def read_state(files: Files, directory: Path) -> SlotState:
         return decode_state(read_file(files, path, limit=_LIMIT), path)
     except ValueError as error:
         raise SlotStateError(str(error)) from None
+
+
+def stored_manifests(files: Files, folder: Path) -> set[bytes]:
+    """Return the manifests of the versions in a stream's slots, without opening the slots or changing anything."""
+    manifests = set()
+    for path in folder.glob(f"*/{STATE_NAME}"):
+        with suppress(OSError, SlotStateError, HomeError):
+            manifests.add(read_state(files, path.parent).manifest)
+    return manifests - {b""}
 
 
 def write_layout(files: Files, directory: Path, layout: Layout) -> None:
