@@ -26,6 +26,7 @@ from ..publish.context import PublishContext
 from ..replica.building.builder import VersionBuilder
 from ..replica.building.patch_reader import read_digests
 from ..replica.replica import Replica
+from ..replica.schedule import wait_briefly
 from ..replica.upkeep.retention import Retention
 from ..runtime.threads import finish
 
@@ -57,12 +58,12 @@ class CheckoutBuilder:
             StorageError: There is no space, or the result does not match the signed hashes.
 
         """
-        slots = {slot.manifest: slot for slot in replica.slots.slots() if slot.proven and not slot.twin}
+        slots = await _starting_slots(replica)
         build = partial(self._build, replica, wanted, scratch, pins or {})
         try:
             return await build(slots)
         except SlotGoneError:  # the slot that the chain starts from took a newer version meanwhile
-            return await build({})
+            return await build(await _starting_slots(replica) if replica.on_demand else {})
         except (ChunkMissingError, ChunkCorruptError):  # peers may still have what this node lost
             return await build(slots)
 
@@ -162,6 +163,13 @@ class CheckoutBuilder:
             slots.destroy()
         verify_base(files, slot.layout, digests, wanted.manifest, threads).close()
         return Checkout(wanted, files, slot.layout, digests)
+
+
+async def _starting_slots(replica: Replica) -> dict[bytes, Slot]:
+    """Return the slots that a chain may start from. A rebuild on demand ends first, as pending steps need its slot."""
+    while replica.on_demand and replica.schedule.rebuilding is not None and replica.slots.is_updating_in_place:
+        await wait_briefly(replica.versions.changes())
+    return {slot.manifest: slot for slot in replica.slots.slots() if slot.proven and not slot.twin}
 
 
 def _not_retained(wanted: VersionId) -> UnknownVersionError:

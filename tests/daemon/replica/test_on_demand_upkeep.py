@@ -1,0 +1,52 @@
+"""Sweeps and pins beside pending steps."""
+
+import asyncio
+import threading
+
+from daemon.replica.test_on_demand import STREAM, Pair
+from daemon.replica.test_sweep import left_behind
+from daemon.single import Single, head_of, member_of, until
+from msgspec.structs import replace
+from support.checkpoints import files_of
+
+from patchswarm.daemon.replica.upkeep import maintenance, retention
+from patchswarm.storage.slots.writer import SlotWriter
+
+
+async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_sweep(root, monkeypatch):
+    async with head_of(root, rebuild="on_demand", slots=1) as head, member_of(head, root) as host:
+        pair = Pair(head, host, root)
+        await pair.step(4)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
+    monkeypatch.setattr(retention, "SWEEP_S", 0.0)
+    orphans = left_behind(host.home)
+    unfollowing = replace(host.config, streams=replace(host.config.streams, follow=("other",)))
+    async with Single(host.home, unfollowing).running() as again:
+        await until(lambda: not orphans & set(again.store.names()))
+    async with Single(host.home, host.config).running() as again:
+        (checked,) = await again.node.service.verify(STREAM, repair=False)
+        assert (checked.version, checked.bad, checked.problem) == (1, 0, "")
+        async with again.node.service.open_version(STREAM, 4) as opened:
+            assert files_of(opened.path) == pair.truth[4]
+
+
+async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
+    async with (
+        head_of(root, rebuild="on_demand", slots=1) as head,
+        member_of(head, root, retain_versions=1) as host,
+    ):
+        pair = Pair(head, host, root)
+        await pair.step(4)
+        replica, go, commit = pair.replica, threading.Event(), SlotWriter.commit
+        planner = host.driver.swarm.downloader.planner
+        await until(lambda: not any(patch.source == b"" for patch in host.driver.view.complete(STREAM)))
+        monkeypatch.setattr(planner, "_is_offered", lambda _: False)  # nor has a peer the snapshot
+        monkeypatch.setattr(SlotWriter, "commit", lambda *each, **named: go.wait(60) and commit(*each, **named))
+        reading = asyncio.create_task(pair.read())
+        await until(lambda: replica.slots.is_updating_in_place)
+        looks, changes = [], replica.versions.changes
+        monkeypatch.setattr(replica.versions, "changes", lambda: looks.append(asyncio.current_task()) or changes())
+        pinning = asyncio.create_task(pair.service.history.pin(STREAM, 4))
+        await until(lambda: pinning.done() or pinning in looks)
+        go.set()
+        assert (await reading, (await pinning).version) == (4, 4)
