@@ -25,6 +25,7 @@ class Failures:
     def __init__(self, stream: str) -> None:
         self._stream = stream
         self._lease_problem = ""
+        self._busy: Failure | None = None
         self.last: Failure | None = None
 
     def report(self, detail: str) -> None:
@@ -36,6 +37,16 @@ class Failures:
         if self.last is None or self.last.detail != detail:
             _log.warning("update postponed", stream=self._stream, reason=detail)
         self.report(detail)
+
+    def report_busy(self, detail: str) -> None:
+        """Record that an update waits for a slot's readers."""
+        self.report_postponed(detail)
+        self._busy = self.last
+
+    def forget_busy(self) -> None:
+        """Take that report back, because no update is due any more."""
+        if self.last is self._busy:
+            self.last = None
 
     def report_lease_problem(self, problem: str) -> None:
         """Record why leases cannot be saved. An empty `problem` takes that report back."""

@@ -166,7 +166,7 @@ class Replica:
         if self.on_demand:
             self.rebuilds.offer(route)
             return
-        if route and self.slots.mark.is_above((route[-1].epoch, route[-1].version)):
+        if route and self.slots.mark.is_above(route[-1].order):
             return  # its commit would be refused
         self.schedule.route = route or None  # an empty chain means that the latest version is here
         self.schedule.wake()
@@ -209,6 +209,8 @@ class Replica:
             await self._try(self._serve_base)
             if self.on_demand:
                 self.schedule.route = self.rebuilds.next_chain()
+                if not (self.schedule.route or self.rebuilds.is_awaited):
+                    self.failures.forget_busy()
             route = self.schedule.route
             if route and self._may_follow(route):
                 self.schedule.route = None
@@ -225,7 +227,7 @@ class Replica:
             async with self.building_lock:
                 await work()
         except SlotsBusyError as error:
-            self.failures.report_postponed(str(error))
+            self.failures.report_busy(str(error))
             self.schedule.retry_later(busy=True)
             return False
         except (ChunkMissingError, ChunkCorruptError) as error:
@@ -289,7 +291,8 @@ class Replica:
                 self.deltas.unstage()
             self.versions.advertise()  # the slot that was used no longer holds its previous version
         self.failures.last = None
-        _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
+        event = "files rebuilt" if route[-1] in self.pending.steps else "committed"
+        _log.info(event, stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self.schedule.standby_chain = () if self.on_demand else tuple(route)
         self.deltas.confirm(route)
         self.versions.committed(slot)

@@ -312,7 +312,7 @@ class StreamSlots(SlotTable):
         others = [each for each in self._book.holders(*found.order) if each != exclusive]
         if others or self.inventory.is_pinned(found):
             raise SlotsBusyError(
-                f"{found.path} is the only slot of {self.stream} and is being read: "
+                f"{found.path} is the only slot of {self.stream} and is being read, perhaps by an engine: "
                 "wait for its leases to end, or raise slots"
             )
 

@@ -189,6 +189,7 @@ class VersionSwitch:
             method=report.method,
             reason=report.reason,
             paused_s=round(report.paused_s, 3),
+            **({"relative": True} if report.relative else {}),
             **({"files_reason": report.files_reason} if report.files_reason else {}),
         )
 

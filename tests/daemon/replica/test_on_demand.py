@@ -104,7 +104,9 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
     await pair.step()
     await until(lambda: next(clock) > 100 or reading.done())
     go.set()
-    assert (await reading, lengths, len(pair.replica.pending.steps)) == (3, [2], 1)
+    assert await reading == 3
+    await until(lambda: pair.replica.schedule.rebuilding is None)  # the reader can be quicker than the build's task
+    assert (lengths, len(pair.replica.pending.steps)) == ([2], 1)
 
 
 async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
@@ -148,6 +150,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
         patched.setattr(read_gate, "LEASE_WAIT_S", 0.1)
         with pytest.raises(SlotsBusyError, match="version 2 of qwen cannot be rebuilt now"):
             await pair.read()
+    await until(lambda: pair.service.status(STREAM).last_error is None)  # nobody waits for the slot any more
     await pair.service.release(STREAM, lease.lease)
     assert await pair.read() == 2
 
