@@ -247,6 +247,12 @@ class SwarmDriver:
             self.rescan(stream)
         return bool(hit)
 
+    def want_patches(self, stream: str, attempts: Iterable[bytes]) -> None:
+        """Fetch the missing chunks of these patches, even if they are not in the planned chain."""
+        self.swarm.downloader.planner.restore(stream, attempts)
+        self.swarm.downloader.request(self._now())
+        self._run_effects()
+
     def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
         """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         self.swarm.downloader.planner.want_metadata(stream, manifests)

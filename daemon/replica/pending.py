@@ -109,8 +109,10 @@ class PendingChain:
         return steps if all(has_metadata(self._store, step) for step in steps) else ()
 
     def _to_mark(self) -> tuple[Transition, ...]:
-        base, routes = self.base(), self._driver.swarm.gossip.routes(self._slots.stream)
-        return steps_to_mark(routes, [base.manifest], self._slots.mark.saved) if base else ()
+        base, mark = self.base(), self._slots.mark
+        if base is None or not mark.is_above(base.order):
+            return ()
+        return steps_to_mark(self._driver.swarm.gossip.routes(base.stream), [base.manifest], mark.saved)
 
     def trim(self) -> None:
         """Forget the steps that the newest slot has taken, or all if they no longer lead on from it."""

@@ -211,6 +211,8 @@ class Replica:
                 self.schedule.route = self.rebuilds.next_chain()
                 if not (self.schedule.route or self.rebuilds.is_awaited):
                     self.failures.forget_busy()
+            elif self.schedule.route is None and (steps := self.pending.left_over()):
+                self._retry_left_over(steps)
             route = self.schedule.route
             if route and self._may_follow(route):
                 self.schedule.route = None
@@ -220,6 +222,14 @@ class Replica:
                 await self._try(self._update_standby)
             if not (self.schedule.route or self.schedule.standby_chain or (self.on_demand and self.pending.base())):
                 await self._apply_early()
+
+    def _retry_left_over(self, steps: tuple[Transition, ...]) -> None:
+        """Schedule left-over pending steps again, or fetch the chunks that they have lost."""
+        if self.pending.can_apply(steps):
+            self.schedule.route = steps
+        elif self._driver.view.is_usable(self.stream, steps):
+            self._driver.want_patches(self.stream, [step.attempt for step in steps])
+            self.schedule.retry_later()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Run `work` under the build lock. Returns False if it failed and a retry is scheduled."""
@@ -266,7 +276,7 @@ class Replica:
             return
         self.schedule.rebuilding = manifest.version
         rebuilt = partial(self._loop.call_soon_threadsafe, self.rebuilt, route[-1].target)
-        is_postponed = False
+        is_postponed, event = False, "files rebuilt" if route[-1] in self.pending.steps else "committed"
         try:
             if len(route) == 1 and await self.deltas.stage(route[0], current):
                 self.versions.notify()
@@ -291,7 +301,6 @@ class Replica:
                 self.deltas.unstage()
             self.versions.advertise()  # the slot that was used no longer holds its previous version
         self.failures.last = None
-        event = "files rebuilt" if route[-1] in self.pending.steps else "committed"
         _log.info(event, stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self.schedule.standby_chain = () if self.on_demand else tuple(route)
         self.deltas.confirm(route)

@@ -92,8 +92,10 @@ class Updater:
         self._gate = gate
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
-        self._stops_help = True
-        """False once a stop for an absolute delta has ended in a full load, until the engine takes a delta again."""
+        self._failed_stops = 0
+        """How many stops for an absolute delta have ended in a full load since the last delta."""
+        self._loads_without_stop = 0
+        """How many full loads of the latest version come before the next such stop."""
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
@@ -194,10 +196,7 @@ class Updater:
                 async with self.switch.rebuilt(follower, version), self.verifier.after_update(follower, version):
                     if not await self.switch.to(follower, version, relative=self.sums.in_use(follower)):
                         return  # the next attempt has the slots hashed
-                if self.switch.reports and self.switch.reports[-1].method == "delta":
-                    self._stops_help = True
-                elif is_absolute and version is not newest:
-                    self._stops_help = False
+            self._judge_stop(was_stop=is_absolute and version is not newest)
         except GatewayStoppingError:
             self.context.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:
@@ -221,8 +220,20 @@ class Updater:
         if self.sums.in_use(follower):
             stop = await follower.first_stop(applied, version)
         else:
-            stop = follower.logged_stop(applied, version) if self._stops_help else version
+            stop = version if self._loads_without_stop else follower.logged_stop(applied, version)
         return version if stop.manifest in self.attempts.refused else stop
+
+    def _judge_stop(self, *, was_stop: bool) -> None:
+        """Stop less and less often on the way while the engine loads every version in full."""
+        if not self.switch.reports or (method := self.switch.reports[-1].method) == "adapter":
+            return
+        if method == "delta":
+            self._failed_stops = self._loads_without_stop = 0
+        elif was_stop:
+            self._loads_without_stop = 2**self._failed_stops
+            self._failed_stops += 1
+        else:
+            self._loads_without_stop = max(self._loads_without_stop - 1, 0)
 
     async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:
         """Update by a relative delta. Returns False if the files are needed, and records why."""

@@ -93,7 +93,7 @@ class Maintenance:
             return
         for replica in list(self._replicas.values()):
             await self._retention.shrink(replica)
-        await self._retention.sweep(at_once=True, pending=self._pending())
+        await self._retention.sweep(at_once=True, pending=self._pending)
         for stream in list(self._room.short):
             self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
@@ -109,7 +109,7 @@ class Maintenance:
                 with going_on("old chunks not deleted"):
                     await self._retention.run(replica)
             with going_on("orphaned chunks not deleted"):
-                await self._retention.sweep(pending=self._pending())
+                await self._retention.sweep(pending=self._pending)
 
     def _pending(self) -> list[Transition]:
         steps = [step for replica in self._replicas.values() for step in replica.pending.steps]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from typing import Final
@@ -196,15 +196,15 @@ class Retention:
         if count:
             _log.info("old chunks deleted", stream=stream, transitions=len(gone), chunks=count)
 
-    async def sweep(self, *, at_once: bool = False, pending: Sequence[Transition] = ()) -> None:
+    async def sweep(self, *, at_once: bool = False, pending: Callable[[], Sequence[Transition]] = tuple) -> None:
         """Delete the chunks from an earlier run that no patch names, left by a crash during a publish or download.
 
         This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set.
-        The chunks of the `pending` steps stay even if the swarm has not loaded their indexes yet.
+        The chunks of the steps from `pending` stay even if the swarm has not loaded their indexes yet.
         """
         if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
-        for step in pending:
+        for step in pending():
             try:
                 self._unclaimed.difference_update(await asyncio.to_thread(chunk_names, self._store, step))
             except (ChunkMissingError, ChunkCorruptError):

@@ -102,6 +102,7 @@ def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tm
     run.check(host, 3, asked=3)
     assert host.client.status(run.stream).current.version == 5
     assert (run.files(host).version, run.files(host).pending_steps, run.files(host).rebuild_reason) == (3, 2, "a lease")
+    until(lambda: re.search(rf'"files rebuilt".*"{run.stream}"|"{run.stream}".*"files rebuilt"', host.log.read_text()))
     host.client.pull(run.stream, tmp_path / "out")
     assert files_of(tmp_path / "out") == run.truth[5]
     assert (run.files(host).pending_steps, len(run.weights(host))) == (0, 1)

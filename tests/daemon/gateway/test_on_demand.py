@@ -284,6 +284,34 @@ async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_and_less_often(fleet, monkeypatch):
+    service, reload, versions = fleet.member.node.service, Loader.reload, iter(range(2, 23))
+
+    async def train():
+        for version in itertools.islice(versions, 3):
+            await fleet.publish(version)
+            assert await service.wait(host.STREAM, version, 60)
+            if fleet.gateway:
+                await fleet.gateway.until(lambda status, version=version: version in status.streams[0].held)
+
+    async def slow_reload(self, load, *, reset):
+        await reload(self, load, reset=reset)
+        fleet.gateway = await started
+        await train()
+
+    await fleet.stack.aclose()
+    fleet.gateway, started = None, asyncio.get_running_loop().create_future()
+    monkeypatch.setattr(SumHealth, "problem", lambda _: "the plugin is too old")
+    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
+    monkeypatch.setattr(Loader, "reload", slow_reload)
+    await train()
+    await fleet.start()
+    started.set_result(fleet.gateway)
+    await fleet.serving(22)
+    assert [each.version for each in fleet.gateway.status.moves] == [3, 7, 9, 13, 16, 18, 22]
+
+
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):
     fetch, failures = worker._fetch, [ConnectionLostError("restarting")] * 3
 

@@ -227,7 +227,7 @@ async def test_a_full_disk_keeps_the_pending_chunks(pair):
     downloader.planner.following[STREAM].route = None  # as before the first plan of a new process
     await retention.shrink(pair.replica)
     retention._unclaimed, downloader.inventory.is_named = set(names), lambda _: False
-    await retention.sweep(at_once=True, pending=pair.replica.pending.steps)
+    await retention.sweep(at_once=True, pending=lambda: pair.replica.pending.steps)
     assert all(map(store.has, names))
 
 

@@ -1,4 +1,4 @@
-"""Sweeps and pins beside pending steps."""
+"""Sweeps, pins and a change of the setting beside pending steps."""
 
 import asyncio
 import threading
@@ -9,7 +9,10 @@ from daemon.single import Single, head_of, member_of, until
 from msgspec.structs import replace
 from support.checkpoints import files_of
 
+from patchswarm.daemon.replica import schedule
+from patchswarm.daemon.replica.replica import Replica
 from patchswarm.daemon.replica.upkeep import maintenance, retention
+from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.storage.slots.writer import SlotWriter
 
 
@@ -28,6 +31,23 @@ async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_swee
         assert (checked.version, checked.bad, checked.problem) == (1, 0, "")
         async with again.node.service.open_version(STREAM, 4) as opened:
             assert files_of(opened.path) == pair.truth[4]
+
+
+async def test_left_over_steps_get_back_a_lost_chunk_although_the_planned_chain_avoids_them(root, monkeypatch):
+    async with head_of(root, rebuild="on_demand", slots=1) as head:
+        async with member_of(head, root) as host:
+            pair = Pair(head, host, root)
+            await pair.step(4)
+            name, _ = host.driver.swarm.downloader.inventory.patches[pair.replica.pending.steps[1].attempt].chunks[0]
+            host.store.remove(name)
+        monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
+        monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
+        monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
+        each_step = replace(host.config, storage=replace(host.config.storage, rebuild="each_step"))
+        async with Single(host.home, each_step).running() as again:
+            await until(again.node.replicas[STREAM].current)
+            async with again.node.service.open_version(STREAM, None) as opened:
+                assert files_of(opened.path) == pair.truth[4]
 
 
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
