@@ -247,11 +247,14 @@ class SwarmDriver:
             self.rescan(stream)
         return bool(hit)
 
-    def want_patches(self, stream: str, attempts: Iterable[bytes]) -> None:
-        """Fetch the missing chunks of these patches, even if they are not in the planned chain."""
-        self.swarm.downloader.planner.restore(stream, attempts)
-        self.swarm.downloader.request(self._now())
-        self._run_effects()
+    def want_patches(self, stream: str, attempts: Iterable[bytes], no_longer: Iterable[bytes]) -> None:
+        """Fetch the missing chunks of some patches even if the planned chain avoids them, and end that for others."""
+        planner = self.swarm.downloader.planner
+        if stream in planner.following:  # a deleted stream's replica may still be stopping
+            planner.stop_restoring(stream, no_longer)
+            planner.restore(stream, attempts)
+            self.swarm.downloader.request(self._now())
+            self._run_effects()
 
     def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
         """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""

@@ -10,6 +10,7 @@ Locking: every method runs on the event loop. One task calls `commit`, and it do
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from ...storage.errors import NotNewerError
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
+from . import schedule
 from .building.patch_reader import chunk_names
 
 
@@ -67,6 +69,8 @@ class PendingChain:
         self._store = store
         self._driver = driver
         self.steps: tuple[Transition, ...] = ()
+        self._wanted: set[bytes] = set()
+        self._looked_s = 0.0
 
     @property
     def size_bytes(self) -> int:
@@ -104,9 +108,26 @@ class PendingChain:
             self.steps = self._to_mark()
 
     def left_over(self) -> tuple[Transition, ...]:
-        """Return the stored steps that were pending when this host began to rebuild at each step."""
-        steps = () if self._slots.on_demand else self._to_mark()
-        return steps if all(has_metadata(self._store, step) for step in steps) else ()
+        """Return the steps that were pending when this host began to rebuild at each step."""
+        return () if self._slots.on_demand else self._to_mark()
+
+    def retry_left_over(self) -> tuple[Transition, ...]:
+        """Return the left-over steps if they can be applied, and otherwise fetch the chunks that they have lost."""
+        if self.awaits_chunks and time.monotonic() < self._looked_s + schedule.FAILURE_RETRY_S:
+            return ()
+        steps, self._looked_s = self.left_over(), time.monotonic()
+        if steps and not self._driver.view.is_usable(self._slots.stream, steps):
+            steps = ()
+        wanted = {step.attempt for step in steps} if steps and not self.can_apply(steps) else set()
+        if wanted or self._wanted:
+            self._driver.want_patches(self._slots.stream, wanted, self._wanted - wanted)
+        self._wanted = wanted
+        return () if wanted else steps
+
+    @property
+    def awaits_chunks(self) -> bool:
+        """Whether left-over steps lacked chunks when `retry_left_over` last looked."""
+        return bool(self._wanted)
 
     def _to_mark(self) -> tuple[Transition, ...]:
         base, mark = self.base(), self._slots.mark

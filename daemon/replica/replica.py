@@ -211,8 +211,10 @@ class Replica:
                 self.schedule.route = self.rebuilds.next_chain()
                 if not (self.schedule.route or self.rebuilds.is_awaited):
                     self.failures.forget_busy()
-            elif self.schedule.route is None and (steps := self.pending.left_over()):
-                self._retry_left_over(steps)
+            elif self.schedule.route is None:
+                self.schedule.route = self.pending.retry_left_over() or self.schedule.route
+                if self.pending.awaits_chunks:
+                    self.schedule.retry_later()
             route = self.schedule.route
             if route and self._may_follow(route):
                 self.schedule.route = None
@@ -222,14 +224,6 @@ class Replica:
                 await self._try(self._update_standby)
             if not (self.schedule.route or self.schedule.standby_chain or (self.on_demand and self.pending.base())):
                 await self._apply_early()
-
-    def _retry_left_over(self, steps: tuple[Transition, ...]) -> None:
-        """Schedule left-over pending steps again, or fetch the chunks that they have lost."""
-        if self.pending.can_apply(steps):
-            self.schedule.route = steps
-        elif self._driver.view.is_usable(self.stream, steps):
-            self._driver.want_patches(self.stream, [step.attempt for step in steps])
-            self.schedule.retry_later()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Run `work` under the build lock. Returns False if it failed and a retry is scheduled."""

@@ -134,6 +134,10 @@ class ChainPlanner:
         """Fetch the lost chunks of these patches even if no chain needs them, since peers may."""
         self.following[stream].restore.update(attempts)
 
+    def stop_restoring(self, stream: str, attempts: Iterable[bytes]) -> None:
+        """Undo `restore` for these patches."""
+        self.following[stream].restore.difference_update(attempts)
+
     def relay(self, patch: PatchState, connection: int) -> None:
         """If this node only seeds the stream, download a patch and all later steps for the peer on `connection`."""
         if patch.stream in self.seeding and (following := self.following.get(patch.stream)) is not None:

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 
+import pytest
 from daemon.replica.test_on_demand import STREAM, Pair
 from daemon.replica.test_sweep import left_behind
 from daemon.single import Single, head_of, member_of, until
@@ -33,21 +34,47 @@ async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_swee
             assert files_of(opened.path) == pair.truth[4]
 
 
-async def test_left_over_steps_get_back_a_lost_chunk_although_the_planned_chain_avoids_them(root, monkeypatch):
+@pytest.fixture
+async def lacking(root, monkeypatch, request):
+    """A host returns to each_step with a chunk of its three pending steps lost, and plans no chain."""
     async with head_of(root, rebuild="on_demand", slots=1) as head:
-        async with member_of(head, root) as host:
+        async with member_of(head, root, retain_versions=1) as host:
             pair = Pair(head, host, root)
             await pair.step(4)
-            name, _ = host.driver.swarm.downloader.inventory.patches[pair.replica.pending.steps[1].attempt].chunks[0]
-            host.store.remove(name)
+            step = pair.replica.pending.steps[1]
+            data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
+            host.store.remove((step.parts[0].index.chunks[0] if request.param == "index" else data)[0])
         monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
         monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
         monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
-        each_step = replace(host.config, storage=replace(host.config.storage, rebuild="each_step"))
-        async with Single(host.home, each_step).running() as again:
-            await until(again.node.replicas[STREAM].current)
+        yield pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
+
+
+@pytest.mark.parametrize("lacking", ["data", "index"], indirect=True)
+async def test_left_over_steps_are_kept_until_a_lost_chunk_is_back_whatever_the_planned_chain(lacking, monkeypatch):
+    pair, host = lacking
+    with monkeypatch.context() as nobody_offers:
+        nobody_offers.setattr(ChainPlanner, "wanted", lambda _: [])
+        async with host.running() as again:
+            replica = again.node.replicas[STREAM]
+            await until(lambda: replica.pending.awaits_chunks and len(again.driver.view.complete(STREAM)) >= 2)
+            await again.node._chores._retention.shrink(replica)
+            assert {2, 4} <= {patch.version for patch in again.driver.view.complete(STREAM)}
+            nobody_offers.undo()
+            await until(replica.current)
             async with again.node.service.open_version(STREAM, None) as opened:
                 assert files_of(opened.path) == pair.truth[4]
+
+
+@pytest.mark.parametrize("lacking", ["data"], indirect=True)
+async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_them(lacking, monkeypatch):
+    monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
+    async with lacking[1].running() as again:
+        following = again.driver.swarm.downloader.planner.following[STREAM]
+        await until(lambda: following.restore)
+        monkeypatch.setattr(again.node.replicas[STREAM].pending, "left_over", tuple)
+        await until(lambda: not following.restore)
+        assert not again.node.replicas[STREAM].pending.awaits_chunks
 
 
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
