@@ -122,15 +122,17 @@ class CheckoutBuilder:
     async def _download(self, wanted: VersionId, chain: Sequence[Transition]) -> None:
         fetch, attempts = self._driver.swarm.downloader, {patch.attempt for patch in chain}
         following = fetch.planner.following[wanted.stream]
-        added = attempts - following.restore
+        added: set[bytes] = set()
         missing, deadline_s = None, 0.0
         try:
             while attempts <= fetch.inventory.patches.keys():
                 states = [fetch.inventory.patches[attempt] for attempt in attempts]
                 if all(state.complete() for state in states):
                     return
-                if missing is None:
-                    following.restore |= added
+                unwanted = {state.attempt for state in states if not state.complete()} - following.restore
+                if unwanted or missing is None:  # another user of the set may have ended its own request
+                    added |= unwanted
+                    following.restore |= unwanted
                     self._driver.rescan(wanted.stream)
                 if (left := sum(state.missing_bytes() for state in states)) != missing:
                     missing, deadline_s = left, time.monotonic() + STALL_S

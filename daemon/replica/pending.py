@@ -107,9 +107,23 @@ class PendingChain:
         if self._slots.on_demand:
             self.steps = self._to_mark()
 
+    def stored_left_over(self) -> tuple[Transition, ...]:
+        """Return the left-over steps if all their metadata is stored. This works before the swarm has loaded it."""
+        steps = self.left_over()
+        return steps if all(has_metadata(self._store, step) for step in steps) else ()
+
     def left_over(self) -> tuple[Transition, ...]:
-        """Return the steps that were pending when this host began to rebuild at each step."""
-        return () if self._slots.on_demand else self._to_mark()
+        """Return the steps that were pending when this host began to rebuild at each step.
+
+        A host that has lost its newest slot looks the same, unless retention has deleted one of the steps.
+        """
+        steps = () if self._slots.on_demand else self._to_mark()
+        return steps if all(map(self._is_retained, steps)) else ()
+
+    def _is_retained(self, step: Transition) -> bool:
+        """Return whether any of a step's own metadata is stored. Other patches may share its layout."""
+        blobs = (ref for part in step.parts for ref in (part.digests, part.index))
+        return any(self._store.has(name) for ref in blobs for name, _ in ref.chunks)
 
     def retry_left_over(self) -> tuple[Transition, ...]:
         """Return the left-over steps if they can be applied, and otherwise fetch the chunks that they have lost."""

@@ -155,8 +155,10 @@ class Replica:
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
         self.pending.restore()
-        if steps := self.pending.left_over():  # the planned chain may avoid them, and lead to a version that is lost
+        if steps := self.pending.stored_left_over():  # the planned chain may avoid them, and lead to a lost version
             self.route_ready(steps)
+        elif self.pending.left_over():
+            self.schedule.wake()  # the task fetches what they have lost
         if self.versions.held():
             self.deltas.resume(list(self._driver.swarm.gossip.routes(self.stream)))
         self.versions.advertise_with_head()

@@ -77,6 +77,17 @@ async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_th
         assert not again.node.replicas[STREAM].pending.awaits_chunks
 
 
+@pytest.mark.parametrize("lacking", ["index"], indirect=True)
+async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, monkeypatch):
+    monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
+    async with lacking[1].running() as again:
+        pending = again.node.replicas[STREAM].pending
+        assert (len(pending.left_over()), pending.stored_left_over()) == (3, ())
+        for name, _ in pending.left_over()[1].parts[0].digests.chunks:
+            again.store.remove(name)
+        assert pending.left_over() == ()
+
+
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
     async with (
         head_of(root, rebuild="on_demand", slots=1) as head,
