@@ -121,8 +121,8 @@ class PendingChain:
         return steps if all(map(self._is_retained, steps)) else ()
 
     def _is_retained(self, step: Transition) -> bool:
-        """Return whether any of a step's own metadata is stored. Other patches may share its layout."""
-        blobs = (ref for part in step.parts for ref in (part.digests, part.index))
+        """Return whether any of a step's own metadata is stored. Patches share their layouts and empty blobs."""
+        blobs = (step.parts[0].digests, *(part.index for part in step.parts if part.count))
         return any(self._store.has(name) for ref in blobs for name, _ in ref.chunks)
 
     def retry_left_over(self) -> tuple[Transition, ...]:

@@ -112,7 +112,9 @@ class Maintenance:
                 await self._retention.sweep(pending=self._pending)
 
     def _pending(self) -> list[Transition]:
-        steps = [step for each in self._replicas.values() for step in each.pending.steps or each.pending.left_over()]
+        steps = [step for replica in self._replicas.values() for step in replica.pending.steps]
+        left_over = (step for replica in self._replicas.values() for step in replica.pending.left_over())
+        steps += [step for step in left_over if has_metadata(self._store, step)]  # a lost index would stop the sweep
         idle = self._driver.swarm.gossip.streams.keys() - self._replicas.keys()
         return steps + [patch for stream in idle for patch in self._left_pending(stream)]
 

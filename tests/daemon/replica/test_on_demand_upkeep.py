@@ -83,9 +83,12 @@ async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, mon
     async with lacking[1].running() as again:
         pending = again.node.replicas[STREAM].pending
         assert (len(pending.left_over()), pending.stored_left_over()) == (3, ())
-        for name, _ in pending.left_over()[1].parts[0].digests.chunks:
+        _, step, other = pending.left_over()
+        for name, _ in step.parts[0].digests.chunks:
             again.store.remove(name)
         assert pending.left_over() == ()
+        idle_part = replace(other.parts[0], count=0)  # as in a sharded step, its blobs are those of other patches too
+        assert not pending._is_retained(replace(step, parts=(*step.parts, idle_part)))
 
 
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
