@@ -116,9 +116,9 @@ class Maintenance:
         left_over = (step for replica in self._replicas.values() for step in replica.pending.left_over())
         steps += [step for step in left_over if has_metadata(self._store, step)]  # a lost index would stop the sweep
         idle = self._driver.swarm.gossip.streams.keys() - self._replicas.keys()
-        return steps + [patch for stream in idle for patch in self._left_pending(stream)]
+        return steps + [patch for stream in idle for patch in self._pending_of_unfollowed(stream)]
 
-    def _left_pending(self, stream: str) -> list[Transition]:
+    def _pending_of_unfollowed(self, stream: str) -> list[Transition]:
         """Return an unfollowed stream's pending steps, and the patches whose metadata verifies its slot."""
         held = stored_manifests(Files(), self._storage.slot_dir / stream)
         routes = self._driver.swarm.gossip.routes(stream)

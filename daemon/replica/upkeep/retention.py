@@ -185,7 +185,7 @@ class Retention:
             gone = [each for each in gone if each.attempt not in needed]
         if not gone:
             return
-        # Keep the metadata of the versions in the slots, which is needed to verify them, and that of the readers'.
+        # Keep the metadata of the versions that slots or readers hold. Verification and deltas need it.
         held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
         kept = [each for each in known if each not in gone or each.target in held or each.order in of_readers]
         patches = self._driver.swarm.downloader.inventory.patches

@@ -62,6 +62,13 @@ class Fleet:
         (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
         await self.head.publish(host.STREAM, folder, version=version)
 
+    async def miss(self, *versions):
+        """Stop the gateway, and let the host commit these versions."""
+        await self.stack.aclose()
+        for version in versions:
+            await self.publish(version)
+        assert await self.member.node.service.wait(host.STREAM, versions[-1], 60)
+
     async def step(self, version, config=None):
         await self.publish(version, config)
         return await self.serving(version)
@@ -165,10 +172,7 @@ async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
     await idle.start(delta_check=True)
     await idle.serving(1)
-    await idle.stack.aclose()
-    for version in (2, 3):
-        await idle.publish(version)
-    assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+    await idle.miss(2, 3)
     await idle.start(delta_check=True)
     report = await idle.serving(3)
     assert (report.method, report.relative, report.checked) == ("delta", True, True), report
@@ -216,10 +220,7 @@ async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(
     monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
     await idle.start(delta_check=True)
     await idle.serving(1)
-    await idle.stack.aclose()
-    for version in (2, 3):
-        await idle.publish(version)
-    assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+    await idle.miss(2, 3)
     holding, failures = Group.holding, [failure("the other host")]
 
     def past_two(self, version):
@@ -270,13 +271,10 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
 async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_end_in_a_full_load(
     fleet, monkeypatch, logged_steps, expected
 ):
-    await fleet.stack.aclose()
+    await fleet.miss(*range(2, 8))
     monkeypatch.setattr(SumHealth, "problem", lambda _: "the plugin is too old")
     monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda _, route: len(route) <= logged_steps)
-    for version in range(2, 8):
-        await fleet.publish(version)
-    assert await fleet.member.node.service.wait(host.STREAM, 7, 60)
     async with fleet.member.node.service.open_version(host.STREAM, 4):
         pass
     await fleet.start()
