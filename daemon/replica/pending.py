@@ -56,7 +56,7 @@ def steps_to_mark(routes: Iterable[Transition], held: Iterable[bytes], mark: Mar
     return (plan_route(set(held), mark.manifest, steps, size_of) if mark else None) or ()
 
 
-def has_metadata(store: ChunkStore, patch: Transition) -> bool:
+def _has_metadata(store: ChunkStore, patch: Transition) -> bool:
     """Return whether a patch's metadata is stored. Unlike the swarm, the store knows that from the start."""
     return all(store.has(name) for part in patch.parts for ref in part.blobs for name, _ in ref.chunks)
 
@@ -110,7 +110,7 @@ class PendingChain:
     def stored_left_over(self) -> tuple[Transition, ...]:
         """Return the left-over steps if all their metadata is stored. This works before the swarm has loaded it."""
         steps = self.left_over()
-        return steps if all(has_metadata(self._store, step) for step in steps) else ()
+        return steps if all(_has_metadata(self._store, step) for step in steps) else ()
 
     def left_over(self) -> tuple[Transition, ...]:
         """Return the steps that were pending when this host began to rebuild at each step.

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from ....protocol.wire.manifest import Transition
 from ....storage.catalog.database import Catalog
@@ -21,7 +22,7 @@ from ....storage.slots.manager import Slot
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
 from ...runtime.threads import in_thread
-from ..pending import has_metadata, steps_to_mark
+from ..pending import steps_to_mark
 from ..replica import Replica
 from .reservations import Reservations
 from .retention import Retention
@@ -113,10 +114,15 @@ class Maintenance:
 
     def _pending(self) -> list[Transition]:
         steps = [step for replica in self._replicas.values() for step in replica.pending.steps]
-        left_over = (step for replica in self._replicas.values() for step in replica.pending.left_over())
-        steps += [step for step in left_over if has_metadata(self._store, step)]  # a lost index would stop the sweep
-        idle = self._driver.swarm.gossip.streams.keys() - self._replicas.keys()
-        return steps + [patch for stream in idle for patch in self._pending_of_unfollowed(stream)]
+        others = [step for replica in self._replicas.values() for step in replica.pending.left_over()]
+        for stream in self._driver.swarm.gossip.streams.keys() - self._replicas.keys():
+            others += self._pending_of_unfollowed(stream)
+        return steps + [self._indexed_parts(patch) for patch in others]
+
+    def _indexed_parts(self, patch: Transition) -> Transition:
+        """Return a patch without the parts whose index is lost, because those would stop the sweep."""
+        parts = (part for part in patch.parts if all(self._store.has(name) for name, _ in part.index.chunks))
+        return replace(patch, parts=tuple(parts))
 
     def _pending_of_unfollowed(self, stream: str) -> list[Transition]:
         """Return an unfollowed stream's pending steps, and the patches whose metadata verifies its slot."""
@@ -124,7 +130,7 @@ class Maintenance:
         routes = self._driver.swarm.gossip.routes(stream)
         steps = steps_to_mark(routes, held, self._catalog.mark(stream)) if held and self._catalog else ()
         to_slot = [each for each in routes if steps and each.target == steps[0].source]
-        return [patch for patch in (*to_slot, *steps) if has_metadata(self._store, patch)]
+        return [*to_slot, *steps]
 
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from support.checkpoints import files_of
 
 from patchswarm.daemon.replica import schedule
+from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.daemon.replica.replica import Replica
 from patchswarm.daemon.replica.upkeep import maintenance, retention
 from patchswarm.protocol.chain.planner import ChainPlanner
@@ -43,7 +44,8 @@ async def lacking(root, monkeypatch, request):
             await pair.step(4)
             step = pair.replica.pending.steps[1]
             data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
-            host.store.remove((step.parts[0].index.chunks[0] if request.param == "index" else data)[0])
+            lost = data if request.param == "data" else getattr(step.parts[0], request.param).chunks[0]
+            host.store.remove(lost[0])
         monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
         monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
         monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
@@ -89,6 +91,23 @@ async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, mon
         assert pending.left_over() == ()
         idle_part = replace(other.parts[0], count=0)  # as in a sharded step, its blobs are those of other patches too
         assert not pending._is_retained(replace(step, parts=(*step.parts, idle_part)))
+
+
+@pytest.mark.parametrize("follow", ["*", "other"])
+@pytest.mark.parametrize("lacking", ["layout", "digests", "index"], indirect=True)
+async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have_an_index(lacking, monkeypatch, follow):
+    pair, host = lacking
+    monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
+    orphans = left_behind(host.home)
+    config = replace(host.config, streams=replace(host.config.streams, follow=(follow,)))
+    async with Single(host.home, config).running() as again:
+        steps = [each for each in pair.head.driver.view.complete(STREAM) if each.source and each.version > 1]
+        indexed = [step for step in steps if again.store.has(step.parts[0].index.chunks[0][0])]
+        spared = {name for step in indexed for name in chunk_names(again.store, step) if again.store.has(name)}
+        assert len(indexed) >= 2
+        await again.node._chores._retention.sweep(at_once=True, pending=again.node._chores._pending)
+        assert spared <= set(again.store.names())
+        assert not orphans & set(again.store.names())
 
 
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
