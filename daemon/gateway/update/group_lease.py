@@ -182,6 +182,10 @@ class Group:
                 remote.require(str(leases[0].path))
             yield leases[0]
 
+    def path_of(self, lease: AsyncLease) -> str:
+        """Return the path under which the engine finds a version that `holding` holds, on all of its hosts."""
+        return str(lease.path)
+
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
         query = SlotQuery(version.stream, repair=True)

@@ -87,7 +87,7 @@ class VersionSwitch:
         self.drain_s = drain_s
         self._rebuilt_s = 0.0
         self._quiesce = quiesce
-        self._context, self._gate, self._loader = context, context.gate, context.loader
+        self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group
         self._serving, self._pauses, self._slots, self._monitor = serving, pauses, slots, monitor
 
     @contextlib.asynccontextmanager
@@ -100,7 +100,7 @@ class VersionSwitch:
         try:
             if follower.on_demand:
                 self.awaits_files = True
-                await holds.enter_async_context(self._context.group.holding(version))
+                await holds.enter_async_context(self._group.holding(version))
                 self.awaits_files, self._rebuilt_s = False, time.monotonic() - began_s
                 with contextlib.suppress(LocalError):  # no commit tells the verifier that the files are there
                     await follower.look()
@@ -127,7 +127,8 @@ class VersionSwitch:
                     return False  # a verification found a mismatch while this update waited for the lock
                 held_s = time.monotonic()
                 before = self._gate.applied(version.stream)
-                load = Load(version.stream, str(lease.path) if lease else "", identity(version), before, target.adapter)
+                path = self._group.path_of(lease) if lease else ""
+                load = Load(version.stream, path, identity(version), before, target.adapter)
                 if lease is None and before is None:
                     return False
                 if before is not None and before.order >= load.applied.order:
@@ -156,8 +157,10 @@ class VersionSwitch:
                         await self._check_before_pause()
                     await self._pauses.pause(idle=idle, keep_cache=plan.keep_cache)
                     plan, loads, lease, later = await self._load(follower, version, load, plan, lease, holds)
-                    path = str(lease.path) if lease and plan.method != "delta" else self._serving.path(version.stream)
-                    self._serving.loaded(follower, version, path, doubts | later)
+                    reloaded = self._group.path_of(lease) if lease and plan.method != "delta" else None
+                    self._serving.loaded(
+                        follower, version, reloaded or self._serving.path(version.stream), doubts | later
+                    )
                     await self._resume(version)
                     self._serving.settle()
                 report = UpdateReport(
@@ -246,8 +249,8 @@ class VersionSwitch:
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; retry"))
             try:
                 if lease is None and attempt > 1:
-                    lease = await holds.enter_async_context(self._context.group.holding(version))
-                    load = replace(load, path=str(lease.path))
+                    lease = await holds.enter_async_context(self._group.holding(version))
+                    load = replace(load, path=self._group.path_of(lease))
                 if lease is not None:
                     with contextlib.suppress(*DAEMON_DOWN):
                         lease.check()
@@ -304,7 +307,7 @@ class VersionSwitch:
             async with contextlib.AsyncExitStack() as holds:
                 with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
                     if leased:
-                        await holds.enter_async_context(self._context.group.holding(version))
+                        await holds.enter_async_context(self._group.holding(version))
                 await self._loader.calibrate()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             self._serving.lose(f"version {version.version} could not be checked after its load: {error}")

@@ -147,8 +147,8 @@ class Verifier:
         async with self._group.holding(version) as lease:
             self._begin(by_sums=False)
             if not self._is_sliced():
-                return version.version, await self._loader.verify(str(lease.path))
-            return version.version, await self._all_slices(partial(self._loader.compare, str(lease.path)))
+                return version.version, await self._loader.verify(self._group.path_of(lease))
+            return version.version, await self._all_slices(partial(self._loader.compare, self._group.path_of(lease)))
 
     async def _all_slices(self, compare: Callable[[str], Awaitable[list[Reply]]]) -> list[Reply]:
         slices = [await compare(self.schedule.name)]
@@ -181,7 +181,9 @@ class Verifier:
                     self._begin(by_sums=False)
                 began_s = self._sliced_s = time.monotonic()
                 lease.check()
-                self._record(version.version, await self._loader.compare(str(lease.path), self.schedule.name))
+                self._record(
+                    version.version, await self._loader.compare(self._group.path_of(lease), self.schedule.name)
+                )
             finally:
                 self._lock.release()
             if not self.schedule.name or time.monotonic() > until_s or self._gives_way(follower):
