@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -26,6 +27,7 @@ from ..gateway.update.supervised import SupervisedUpdater
 from ..runtime.threads import finish
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
+from .leader import OtherNodes
 from .processes import Process, Processes, describe_exit
 from .weights import Bars, lease_current
 
@@ -100,7 +102,9 @@ class EngineSupervisor:
         port: int,
         report: Callable[[str], None],
         bars: Bars | None,
+        others: OtherNodes | None = None,
     ) -> None:
+        self._others = others or OtherNodes()
         self._settings, self._processes, self._client, self._updater = settings, processes, client, updater
         self._folder, self._port, self._report, self._bars = folder, port, report, bars
         self._serving_since_s: float | None = None
@@ -134,7 +138,8 @@ class EngineSupervisor:
         async with contextlib.AsyncExitStack() as stack:
             holds = contextlib.AsyncExitStack()
             stack.push_async_callback(_release, holds)  # after the engine has stopped reading
-            lease = await lease_current(self._client, self._settings.stream, holds, self._tell, self._bars)
+            current = partial(lease_current, self._client, self._settings.stream, tell=self._tell, bars=self._bars)
+            lease = await self._others.lease(current, holds, self._tell)
             try:
                 await finish(asyncio.to_thread(model_folder.fill, self._folder, lease.path))
                 files = await asyncio.to_thread(StartupFiles, self._folder)
@@ -143,15 +148,21 @@ class EngineSupervisor:
             except OSError as error:
                 return _End(f"version {lease.version} could not be copied to {self._folder}: {error}")
             self._tell(f"starting {command.kind} on version {lease.version}")
-            line = command.line(self._folder, self._port)
-            process = await stack.enter_async_context(self._processes.run(line, command.environment(), stop_s=STOP_S))
-            end = await _first(self._exit_of(process), self._attend(lease, files, holds))
+            line = command.line(self._others.folder(self._folder), self._port)
+            own = self._processes.run(line, command.environment(), stop_s=STOP_S)
+            process = await stack.enter_async_context(self._others.beside(own, lease))
+            end = await _first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
             self._tell(f"stopping {command.kind}: {end.why}")
             return end
 
     async def _exit_of(self, process: Process) -> _End:
         code = await process.wait()
         return _End(f"it {describe_exit(code)}", hopeless=code in _HOPELESS and self._serving_since_s is None)
+
+    async def _other_node(self) -> _End:
+        end = await self._others.ended()
+        hopeless = end.code in _HOPELESS and self._serving_since_s is None
+        return _End(end.why, planned=end.code is None, hopeless=hopeless)
 
     async def _attend(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> _End:
         """Hand the engine to the gateway once it is up, and return when it has to be replaced."""

@@ -1,7 +1,8 @@
 """A `vllm` or `sglang` program for `patchswarm serve` to start: a contract server with a worker that outlives it.
 
 It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
-`--hold FILE`, it does not finish its start while that file exists.
+`--hold FILE`, it does not finish its start while that file exists. With a `--node-rank` above 0, it only prints the
+weights that it started on.
 """
 
 import argparse
@@ -61,6 +62,10 @@ async def run(given):
             async for token in super().tokens(rid, count):
                 yield token
 
+    if given.node_rank:
+        say(rank=given.node_rank, weights=read_weights(given.model_path or given.model))
+        await asyncio.Event().wait()
+
     engine = Engine(given.model_path or given.model, os.environ.get("SGLANG_ADMIN_API_KEY", ""))
     engine.port = given.port
     stop = asyncio.Event()
@@ -77,6 +82,7 @@ if __name__ == "__main__":
         parser.add_argument(name)
     parser.add_argument("model", nargs="?")
     parser.add_argument("--port", type=int)
+    parser.add_argument("--node-rank", type=int, default=0)
     parser.add_argument("--exit", type=int)
     parser.add_argument("--hold", type=Path)
     arguments = parser.parse_known_args()[0]

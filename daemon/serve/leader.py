@@ -1,0 +1,56 @@
+"""Start and stop the engine's processes on its other nodes, together with the first node's own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from pathlib import Path
+
+from ..client.aio_client import AsyncLease
+from .processes import Process
+
+
+@dataclass(frozen=True)
+class NodeEnd:
+    """Why another node no longer runs its part of the engine. `why` names the node."""
+
+    why: str
+    code: int | None = None
+    """Its engine's exit code, or None if the node itself has left or failed, which says nothing of the version."""
+    cause: str = ""
+    """The error line in that engine's output."""
+
+
+class OtherNodes:
+    """What the engine's supervisor needs of the other nodes. This class is an engine that has none."""
+
+    count = 0
+
+    async def lease(
+        self,
+        current: Callable[[contextlib.AsyncExitStack], Awaitable[AsyncLease]],
+        holds: contextlib.AsyncExitStack,
+        tell: Callable[[str], None],
+    ) -> AsyncLease:
+        """Lease one version on all nodes into `holds`, however long that takes. `current` leases it on this one."""
+        del tell
+        return await current(holds)
+
+    def folder(self, own: Path) -> Path:
+        """Return the path under which every node finds its start folder."""
+        return own
+
+    def beside(
+        self, own: AbstractAsyncContextManager[Process], lease: AsyncLease
+    ) -> AbstractAsyncContextManager[Process]:
+        """Return a context that runs this node's process, and the other nodes' on the same version."""
+        del lease
+        return own
+
+    async def ended(self) -> NodeEnd:
+        """Wait until another node's process has ended, or that node is lost."""
+        never: asyncio.Future[NodeEnd] = asyncio.get_running_loop().create_future()
+        return await never
