@@ -337,6 +337,11 @@ class Gateway(Section, frozen=True):
         msgspec.Meta(max_length=64),
         _doc("Further IP addresses or networks that may pause and abort without a router, such as '10.1.0.0/24'."),
     ] = ()
+    restart_percent: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=100),
+        _doc("Share of the engines that 'serve' restarts at a time for a new config or tokenizer; 100 takes no turns."),
+    ] = 25
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

@@ -45,6 +45,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         patience_s=section.patience_s,
         drain_s=section.drain_s,
         grace_s=section.grace_s,
+        restart_percent=section.restart_percent,
         load_timeout_s=section.load_timeout_s,
         read_timeout_s=section.read_timeout_s,
         body_limit_bytes=section.body_limit,

@@ -32,8 +32,10 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
             if not method and status.state != "idle":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
-    problem = "; ".join(status.faults)[:1000]
-    refusals = {each.stream: each.refusal[:1000] for each in status.streams if each.refusal}
+    # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
+    problem = "; ".join(filter(None, [*status.faults, status.note]))[:1000] if status.faults else ""
+    note = "" if problem else status.note
+    refusals = {each.stream: why[:1000] for each in status.streams if (why := each.refusal or note)}
     return msgspec.structs.replace(
         last,
         streams=streams,

@@ -111,6 +111,8 @@ class GatewayConfig:
     """How long `RunningGateway.stop` lets running requests finish."""
     early: bool = False
     """The daemon is started after the gateway."""
+    restart_percent: int = 25
+    """Share of the stream's supervised engines that may restart at a time."""
 
     @property
     def streams(self) -> list[str]:

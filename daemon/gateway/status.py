@@ -98,6 +98,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Why the running or last update needs the files, on a host that rebuilds them on demand."""
     awaits_files: bool = False
     """Whether an update waits for that rebuild."""
+    note: str = ""
+    """What keeps the engine from its next version. It does not make the gateway unready."""
 
     @property
     def faults(self) -> list[str]:
@@ -139,6 +141,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             holding=holding,
             files_reason=mover.switch.files_reason,
             awaits_files=mover.switch.awaits_files,
+            note=mover.serving.note(),
         )
 
     @classmethod

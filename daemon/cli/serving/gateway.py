@@ -79,6 +79,13 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     "--grace", "grace_s", type=options.DURATION, help="How long running requests get after SIGTERM. Default: 25s."
 )
 @click.option(
+    "--restart-percent",
+    type=int,
+    metavar="N",
+    help="Share of the engines that 'serve' restarts at a time for a new config or tokenizer, once the first has "
+    "succeeded; 100 takes no turns. Default: 25.",
+)
+@click.option(
     "--read-timeout",
     "read_timeout_s",
     type=options.POSITIVE_DURATION,

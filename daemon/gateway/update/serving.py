@@ -11,7 +11,7 @@ may withdraw a version without it, even during an update, which therefore checks
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import structlog
@@ -39,6 +39,8 @@ class ServingState:
         """Whether somebody else has paused the engine or put it to sleep. Only they may end that."""
         self.down = ""
         """Why a supervisor keeps the engine out of service, or ""."""
+        self.note: Callable[[], str] = lambda: ""
+        """Says what keeps an engine that still serves from its next version, such as another of its nodes."""
         self.news = asyncio.Event()
         """Set when an update may have become possible or necessary."""
         self.moved = asyncio.Event()
