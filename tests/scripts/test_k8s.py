@@ -23,11 +23,14 @@ from patchswarm.daemon.serve.engine import STOP_S as ENGINE_STOP_S  # noqa: E402
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "scripts/deploy/k8s").glob("*.yaml"))
 CONTAINERFILE = (ROOT / "scripts/deploy/container/Containerfile").read_text()
+ENGINE_IMAGE = (ROOT / "scripts/deploy/container/Containerfile.engine").read_text()
 VERSIONS = ("1.29.0", "1.33.0", "1.37.0")
 """The API's of the last years: oldest, middle, newest that the checker has."""
 
 DOCUMENTS = [each for path in FILES for each in yaml.safe_load_all(path.read_text())]
-WORKLOADS = [each for each in DOCUMENTS if each["kind"] in ("DaemonSet", "StatefulSet")]
+SETS = {each["metadata"]["name"]: each for each in DOCUMENTS if each["kind"] in ("DaemonSet", "StatefulSet")}
+SERVE, GROUP = SETS["patchswarm-serve"], SETS["patchswarm-group"]
+WORKLOADS = [each for each in SETS.values() if each not in (SERVE, GROUP)]
 
 
 def pods():
@@ -63,7 +66,7 @@ def test_there_is_a_set_for_rollouts_and_one_for_the_head():
 
 
 def test_selectors_find_the_pods():
-    for workload in WORKLOADS:
+    for workload in SETS.values():
         labels = workload["spec"]["template"]["metadata"]["labels"]
         assert workload["spec"]["selector"]["matchLabels"].items() <= labels.items()
 
@@ -178,7 +181,6 @@ def merged(base, patch):
     return patch
 
 
-(SERVE,) = (each for each in DOCUMENTS if each["kind"] == "Deployment")
 ROUTED = merged(WORKLOADS[0], yaml.safe_load((ROOT / "scripts/deploy/k8s/patches/route.yaml").read_text()))
 
 
@@ -187,7 +189,7 @@ def test_the_head_is_valid_with_the_router(version):
     kubernetes_validate.validate(ROUTED, version, strict=True)
 
 
-@pytest.mark.parametrize("workload", [SERVE, ROUTED], ids=["serve", "route"])
+@pytest.mark.parametrize("workload", [SERVE, GROUP, ROUTED], ids=["serve", "group", "route"])
 def test_serve_and_route_are_hardened_and_probed_on_their_own_ports(workload):
     pod = workload["spec"]["template"]["spec"]
     container = pod["containers"][-1]
@@ -195,19 +197,82 @@ def test_serve_and_route_are_hardened_and_probed_on_their_own_ports(workload):
     assert container["securityContext"] == daemons()[0]["securityContext"]
     mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
     assert "/tmp" in mounts.values()
-    assert mounts.keys() <= {"home", *(each["name"] for each in pod["volumes"])}
+    assert mounts.keys() <= {"home", "cache", *(each["name"] for each in pod["volumes"])}
     for name in ("startupProbe", "livenessProbe", "readinessProbe"):
         probe = container[name].get("httpGet") or container[name]["tcpSocket"]
         assert probe["port"] == container["ports"][-1]["name"]
 
 
-def test_serve_takes_its_arguments_and_has_the_time_to_stop_in_order():
-    pod = SERVE["spec"]["template"]["spec"]
+def beside(workload, kind):
+    """Return the specification of the object of this kind that has the workload's name."""
+    name = workload["metadata"]["name"]
+    (found,) = (each["spec"] for each in DOCUMENTS if (each["kind"], each["metadata"]["name"]) == (kind, name))
+    return found
+
+
+def options_of(workload, index=0):
+    """Parse the arguments of one pod, with its variables filled in as the kubelet does."""
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    fields = {
+        "metadata.name": f"{workload['metadata']['name']}-{index}",
+        "metadata.namespace": "rl",
+        "metadata.labels['apps.kubernetes.io/pod-index']": str(index),
+    }
+    sources = {each["name"]: each.get("valueFrom", {}).get("fieldRef") for each in container["env"]}
+    words = [re.sub(r"\$\((\w+)\)", lambda name: fields[sources[name[1]]["fieldPath"]], w) for w in container["args"]]
+    return main.commands["serve"].make_context("serve", words).params
+
+
+@pytest.mark.parametrize("workload", [SERVE, GROUP], ids=["serve", "group"])
+def test_what_a_host_stores_fits_its_volumes_and_outlives_its_pod(workload):
+    pod, model_bytes = workload["spec"]["template"]["spec"], options_of(workload)["model_bytes"]
     (container,) = pod["containers"]
-    given = main.commands["serve"].make_context("serve", list(container["args"])).params
+    claims = {each["metadata"]["name"]: each["spec"]["resources"] for each in workload["spec"]["volumeClaimTemplates"]}
+    kept = {m["mountPath"]: claims[m["name"]]["requests"] for m in container["volumeMounts"] if m["name"] in claims}
+    (home,) = (each["value"] for each in container["env"] if each["name"] == "PATCHSWARM_HOME")
+    assert model_bytes == 10**12
+    assert Size.parse(kept[str(Path(home).parent)]["storage"]) > 2.35 * model_bytes
+    assert Size.parse(kept[re.search(r"\bHOME=(\S+)", ENGINE_IMAGE)[1]]["storage"]) > 1.1 * model_bytes
+    assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    for volume in pod["volumes"]:
+        resource = "memory" if volume["emptyDir"].get("medium") else "ephemeral-storage"
+        assert Size.parse(volume["emptyDir"]["sizeLimit"]) < Size.parse(container["resources"]["requests"][resource])
+
+
+@pytest.mark.parametrize("workload", [SERVE, GROUP], ids=["serve", "group"])
+def test_pods_start_together_and_are_found_by_name_before_they_are_ready(workload):
+    spec, service = workload["spec"], beside(workload, "Service")
+    name = spec["serviceName"]
+    assert (spec["podManagementPolicy"], name) == ("Parallel", workload["metadata"]["name"])
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert options_of(workload, 1)["advertise"] == (f"{name}-1.{name}.rl.svc.cluster.local:{DEFAULT_PORT}",)
+    for selector in (service["selector"], beside(workload, "NetworkPolicy")["podSelector"]["matchLabels"]):
+        chosen = [s for s in SETS.values() if selector.items() <= s["spec"]["template"]["metadata"]["labels"].items()]
+        assert chosen == [workload]
+
+
+def test_the_pods_of_a_group_are_the_nodes_of_one_engine():
+    spec = GROUP["spec"]
+    (container,) = spec["template"]["spec"]["containers"]
+    for index in range(spec["replicas"]):
+        assert dict(word.split("=") for word in options_of(GROUP, index)["arguments"]) == {
+            "--tensor-parallel-size": str(spec["replicas"] * container["resources"]["limits"]["nvidia.com/gpu"]),
+            "--nnodes": str(spec["replicas"]),
+            "--node-rank": str(index),
+            "--master-addr": options_of(GROUP)["advertise"][0].partition(":")[0],
+        }
+    assert spec["updateStrategy"] == {"type": "OnDelete"}
+    assert {"from": [{"podSelector": spec["selector"]}]} in beside(GROUP, "NetworkPolicy")["ingress"]
+    assert "httpGet" not in container["livenessProbe"]
+
+
+@pytest.mark.parametrize("workload", [SERVE, GROUP], ids=["serve", "group"])
+def test_serve_takes_its_arguments_and_has_the_time_to_start_and_to_stop_in_order(workload):
+    pod, given = workload["spec"]["template"]["spec"], options_of(workload)
+    (container,) = pod["containers"]
     assert given["gateway_listen"] == f"0.0.0.0:{container['ports'][-1]['containerPort']}"
-    assert given["arguments"] == ("--tensor-parallel-size=1",)
-    assert Size.parse(container["resources"]["requests"]["memory"]) > 2 * given["model_bytes"]
+    assert given["start_timeout_s"] > 3600
+    assert all("/health" not in str(container[name]) for name in ("startupProbe", "livenessProbe"))
     needed_s = Gateway().grace_s + 5 + ENGINE_STOP_S + DAEMON_STOP_S
     assert given["grace_s"] == Gateway().grace_s
     assert pod["terminationGracePeriodSeconds"] > needed_s
@@ -240,12 +305,12 @@ def test_no_rollout_pod_may_call_the_heads_router():
     ((source,),) = (rule["from"] for rule in policy["spec"]["ingress"])
     (rule,) = source["podSelector"]["matchExpressions"]
     assert rule["operator"] == "NotIn"
-    assert SERVE["spec"]["template"]["metadata"]["labels"][rule["key"]] in rule["values"]
+    for workload in (SERVE, GROUP):
+        assert workload["spec"]["template"]["metadata"]["labels"][rule["key"]] in rule["values"]
 
 
 def test_the_engines_image_is_built_from_the_same_files():
-    engine = (ROOT / "scripts/deploy/container/Containerfile.engine").read_text()
-    copies = [set(re.findall(r"^COPY (?!--from).+$", text, re.MULTILINE)) for text in (CONTAINERFILE, engine)]
+    copies = [set(re.findall(r"^COPY (?!--from).+$", text, re.MULTILINE)) for text in (CONTAINERFILE, ENGINE_IMAGE)]
     assert copies[0] ^ copies[1] == {"COPY scripts/locks/run.txt run.txt"}
 
 

@@ -1,28 +1,46 @@
-# Rollout hosts as ordinary pods: each runs `patchswarm serve`. docs/deploy.md says what to change.
+# Rollout hosts with one engine in each pod, sized for a model of 1 TB. docs/deploy.md says what to change.
 #
-# The token is not in this file. Every new pod spends one use of it. On the head: patchswarm invite --uses 1000 --ttl 30d,
+# The token is not in this file. Each new home spends one use of it. On the head: patchswarm invite --uses 100 --ttl 30d,
 # and then
 #     kubectl create secret generic patchswarm-join --from-literal=token=TOKEN
-apiVersion: apps/v1
-kind: Deployment
+apiVersion: v1
+kind: Service
 metadata:
   name: patchswarm-serve
-  labels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: serve}
+  labels: &labels
+    app.kubernetes.io/name: patchswarm
+    app.kubernetes.io/component: serve
+    app.kubernetes.io/instance: patchswarm-serve
 spec:
+  # A home outlives its pod's address, so it advertises the pod's name. Peers dial that while the pod is not ready.
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: *labels
+  ports:
+    - {name: fleet, port: 7340, targetPort: fleet}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: patchswarm-serve
+  labels: &labels
+    app.kubernetes.io/name: patchswarm
+    app.kubernetes.io/component: serve
+    app.kubernetes.io/instance: patchswarm-serve
+spec:
+  serviceName: patchswarm-serve
   replicas: 2
-  progressDeadlineSeconds: 7200 # the weights arrive and the engine starts before a pod is ready
-  strategy:
-    type: RollingUpdate
-    rollingUpdate: {maxSurge: 0, maxUnavailable: 25%} # there may be no spare GPU
+  podManagementPolicy: Parallel # otherwise each pod would wait until the one before it serves
+  updateStrategy: {type: RollingUpdate}
   selector:
-    matchLabels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: serve}
+    matchLabels: *labels
   template:
     metadata:
-      labels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: serve}
+      labels: *labels
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # they would set PATCHSWARM_* and VLLM_PORT
-      terminationGracePeriodSeconds: 60 # --grace, 5 s for the gateway, 15 s for the engine and 10 s for the daemon
+      terminationGracePeriodSeconds: 120 # --grace and 30 s for serve, and time to unmap a large model
       tolerations:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       securityContext:
@@ -30,6 +48,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch # otherwise each start would make the keys readable by the group
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: serve
@@ -38,23 +57,27 @@ spec:
             - --site=us-east/provider-a
             - --stream=qwen
             - --engine=vllm
-            - --model-size=16GB
+            - --model-size=1TB
+            - --advertise=$(POD_NAME).patchswarm-serve.$(POD_NAMESPACE).svc.cluster.local:7340
             - --gateway-listen=0.0.0.0:9000
+            - --start-timeout=2h
             - --grace=25s
             - --
-            - --tensor-parallel-size=1
+            - --tensor-parallel-size=8
           env:
             - {name: PATCHSWARM_HOME, value: /var/lib/patchswarm/home} # the volume's own root belongs to root
             - name: PATCHSWARM_JOIN_TOKEN
               valueFrom: {secretKeyRef: {name: patchswarm-join, key: token}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           ports:
             - {name: fleet, containerPort: 7340}
             - {name: gateway, containerPort: 9000}
-          # The model's files stay in the home, on the node's disk, and are rebuilt on demand. So the memory is 2 GiB plus
-          # what the engine needs. Slots in /dev/shm would add 2.1 x the model.
+          # The model's files stay in the home and are rebuilt on demand. So the memory is 2 GiB plus what the engine
+          # needs, including /dev/shm. Slots in /dev/shm would add 2.1 x the model.
           resources:
-            requests: {cpu: "8", memory: 40Gi, ephemeral-storage: 40Gi} # 2.35 x the model
-            limits: {memory: 40Gi, nvidia.com/gpu: 1}
+            requests: {cpu: "64", memory: 512Gi, ephemeral-storage: 24Gi} # /tmp and the logs
+            limits: {memory: 512Gi, nvidia.com/gpu: 8}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -65,34 +88,45 @@ spec:
             - {name: memory, mountPath: /dev/shm}
             - {name: scratch, mountPath: /tmp}
           # The gateway listens right after the join. serve restarts the engine and the daemon itself, so only readiness
-          # depends on them.
+          # depends on them, and no probe limits how long the weights and the engine take.
           startupProbe:
             tcpSocket: {port: gateway}
             periodSeconds: 5
-            failureThreshold: 60
+            failureThreshold: 120
           livenessProbe:
             httpGet: {path: /patchswarm/metrics, port: gateway} # with a gateway token, use tcpSocket
             periodSeconds: 20
             timeoutSeconds: 10
-            failureThreshold: 3
+            failureThreshold: 15 # five minutes, because a restart costs a whole load
           readinessProbe:
             httpGet: {path: /health, port: gateway}
             periodSeconds: 5
             timeoutSeconds: 5
-      volumes: # they outlive a restart of the container, but not the pod
-        - {name: home, emptyDir: {}}
-        - {name: cache, emptyDir: {}}
-        - {name: memory, emptyDir: {medium: Memory}}
-        - {name: scratch, emptyDir: {}}
+      volumes:
+        - {name: memory, emptyDir: {medium: Memory, sizeLimit: 64Gi}}
+        - {name: scratch, emptyDir: {sizeLimit: 20Gi}}
+  # These outlive the pod. Add a storageClassName with fast disks, because every start of the engine reads the slot.
+  volumeClaimTemplates:
+    - metadata: {name: home} # the keys, the chunks and the slot: 2.35 x the model
+      spec:
+        accessModes: [ReadWriteOncePod]
+        resources: {requests: {storage: 2500Gi}}
+    - metadata: {name: cache} # HOME: the delta check, the engine's compiled kernels, and 1 x the model for --base REPO
+      spec:
+        accessModes: [ReadWriteOncePod]
+        resources: {requests: {storage: 1100Gi}}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: patchswarm-serve
-  labels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: serve}
+  labels: &labels
+    app.kubernetes.io/name: patchswarm
+    app.kubernetes.io/component: serve
+    app.kubernetes.io/instance: patchswarm-serve
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: serve}
+    matchLabels: *labels
   policyTypes: [Ingress]
   ingress:
     - ports: # mutual TLS is what lets nodes in
