@@ -283,7 +283,8 @@ class Gateway(Section, frozen=True):
         120.0
     )
     load_timeout_s: Annotated[
-        Seconds, _doc("Longest time that the engine may take to load a version, and under 'serve' may hang.")
+        Seconds,
+        _doc("Seconds that a reload may take. The limit grows to three times the engine's longest start or load."),
     ] = 600.0
     read_timeout_s: Annotated[
         Seconds, _doc("Seconds that the engine may send nothing for a request, which then gets 504 and is aborted.")
@@ -342,11 +343,14 @@ class Gateway(Section, frozen=True):
         msgspec.Meta(ge=1, le=100),
         _doc("Share of the engines that 'serve' restarts at a time for a new config or tokenizer; 100 takes no turns."),
     ] = 25
+    stall_timeout_s: Annotated[
+        Seconds, _doc("Seconds that the engine may take for a call that loads nothing, before it gets no requests.")
+    ] = 25.0
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):
             parse_address(self.listen)
-        for key in ("load_timeout_s", "read_timeout_s", "body_limit") if self.listen else ():
+        for key in ("load_timeout_s", "stall_timeout_s", "read_timeout_s", "body_limit") if self.listen else ():
             if not getattr(self, key):
                 raise ValueError(f"{key} is 0, so every request would fail; write a large value for no limit")
         if not self.pause_timeout_s:

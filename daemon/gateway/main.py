@@ -47,6 +47,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         grace_s=section.grace_s,
         restart_percent=section.restart_percent,
         load_timeout_s=section.load_timeout_s,
+        stall_timeout_s=section.stall_timeout_s,
         read_timeout_s=section.read_timeout_s,
         body_limit_bytes=section.body_limit,
         reload_path=section.reload_path,

@@ -24,6 +24,7 @@ from ..errors import BadInputError, ConfigError, InUseError, reason
 from .access import ID_HEADER, Access
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineError
+from .drivers.limits import STALL_S
 from .drivers.openai import OpenAiEngine
 from .drivers.sglang import SglangEngine
 from .drivers.vllm import VllmEngine
@@ -113,6 +114,8 @@ class GatewayConfig:
     """The daemon is started after the gateway."""
     restart_percent: int = 25
     """Share of the stream's supervised engines that may restart at a time."""
+    stall_timeout_s: float = STALL_S
+    """How long the engine may take for a call that loads nothing."""
 
     @property
     def streams(self) -> list[str]:
@@ -244,6 +247,7 @@ async def _leader(
         loader=loader,
         verify_period_s=config.verify_period_s,
     )
+    updater.limits.stall_s = config.stall_timeout_s
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
     followers = {target.adapter: Follower(client, target, updater.serving.wake) for target in targets}
@@ -283,7 +287,7 @@ async def _leader(
 
     app = _app(config, right)
     _add_status(app, status, proxy)
-    key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, config.load_timeout_s)
+    key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
     control = GenerationControl(
@@ -292,7 +296,7 @@ async def _leader(
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
         tasks.create_task(control.run())
-        UpdateCalls(gate, followers, config.load_timeout_s, control).add_routes(app.router)
+        UpdateCalls(gate, followers, updater.limits, control).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, updater)
 

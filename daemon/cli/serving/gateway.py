@@ -86,6 +86,18 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     "succeeded; 100 takes no turns. Default: 25.",
 )
 @click.option(
+    "--load-timeout",
+    "load_timeout_s",
+    type=options.POSITIVE_DURATION,
+    help="How long a reload may take. The limit grows to three times the engine's longest start or load. Default: 10m.",
+)
+@click.option(
+    "--stall-timeout",
+    "stall_timeout_s",
+    type=options.POSITIVE_DURATION,
+    help="How long the engine may take for a call that loads nothing, before it gets no more requests. Default: 25s.",
+)
+@click.option(
     "--read-timeout",
     "read_timeout_s",
     type=options.POSITIVE_DURATION,

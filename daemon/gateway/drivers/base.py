@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -20,10 +21,11 @@ from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
 from ..response_stamp import Members
 from ..version_policy import Applied
+from .limits import Limits, Work, work_of
 from .routes import Routes
 
 CONTROL_S: Final = 30.0
-"""Longest wait for an answer to a command that moves no weights."""
+"""Longest wait for a call that the engine's HTTP server answers without its workers."""
 PROBE_S: Final = 5.0
 MAX_ANSWER_BYTES: Final = 4 * 1024 * 1024
 MAX_SAID: Final = 300
@@ -241,7 +243,7 @@ class HttpEngine:
 
     def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
         self._url = url.rstrip("/")
-        self._load_timeout_s = load_timeout_s
+        self.limits = Limits(load_timeout_s)
         self._keys = keys
         self._accepted: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
@@ -288,11 +290,27 @@ class HttpEngine:
         assert self._session is not None
         await self._session.close()
 
-    async def call(self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S) -> Any:
-        """Send one request and return its JSON or text. Raises EngineError for any status but 2xx."""
+    async def call(self, method: str, path: str, body: object = None, *, timeout_s: float | Work = CONTROL_S) -> Any:
+        """Send one request and return its JSON or text. Raises EngineError for any status but 2xx.
+
+        It is given up after a number of seconds, or tracked by `limits` as a kind of work.
+        """
+        what, began_s = f"{self.name} at {self._url}: {method} {path.partition('?')[0]}", time.monotonic()
+        is_tracked = isinstance(timeout_s, Work)
+        if not (is_tracked and self.limits.stopped):
+            with contextlib.suppress(TimeoutError):
+                async with (
+                    self.limits.waiting(what, timeout_s) if isinstance(timeout_s, Work) else asyncio.timeout(timeout_s)
+                ):
+                    return await self._try_keys(what, method, path, body)
+        if is_tracked and self.limits.stopped:
+            raise EngineGoneError(self.limits.stopped, remedy="")
+        raise EngineHungError(f"{what} did not answer within {time.monotonic() - began_s:.0f} s")
+
+    async def _try_keys(self, what: str, method: str, path: str, body: object) -> Any:
         for key in sorted(self._keys, key=lambda key: key != self._accepted.get(path)) or [""]:
             try:
-                answer = await self._send(method, path, body, key, timeout_s)
+                answer = await self._send(what, method, path, body, key)
             except EngineRefusedError as error:
                 if not error.unauthorized:
                     raise
@@ -305,33 +323,27 @@ class HttpEngine:
     async def optional_table(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         """Like `table`, but return {} if this engine does not support the call."""
         try:
-            return await self.table(method, path, body, timeout_s=self._load_timeout_s)
+            return await self.table(method, path, body)
         except EngineRefusedError as error:
             if error.unauthorized:
                 raise
             return {}
 
-    async def _send(self, method: str, path: str, body: object, key: str, timeout_s: float) -> Any:
+    async def _send(self, what: str, method: str, path: str, body: object, key: str) -> Any:
         assert self._session is not None, "enter the engine's context first"
-        what = f"{self.name} at {self._url}: {method} {path.partition('?')[0]}"
         data = None if body is None else msgspec.json.encode(body)
         headers = {} if data is None else {"Content-Type": "application/json"}
         if key:
             headers["Authorization"] = f"Bearer {key}"
         try:
-            async with (
-                asyncio.timeout(timeout_s),
-                self._session.request(
-                    method, self._url + path, data=data, headers=headers, timeout=aiohttp.ClientTimeout()
-                ) as response,
-            ):
+            async with self._session.request(
+                method, self._url + path, data=data, headers=headers, timeout=aiohttp.ClientTimeout()
+            ) as response:
                 answer = await response.content.read(MAX_ANSWER_BYTES)
                 while chunk := await response.content.read(MAX_ANSWER_BYTES):
                     answer += chunk
                     if len(answer) > MAX_ANSWER_BYTES:
                         raise EngineAnswerError(f"{what} answered more than {MAX_ANSWER_BYTES} bytes")
-        except TimeoutError:
-            raise EngineHungError(f"{what} did not answer within {timeout_s:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             self._has_plugin = None
             raise EngineGoneError(f"{what}: no answer ({error})") from None
@@ -346,7 +358,7 @@ class HttpEngine:
             return answer.decode(errors="replace")
 
     async def table(
-        self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S
+        self, method: str, path: str, body: object = None, *, timeout_s: float | Work = Work.STEP
     ) -> dict[str, Any]:
         """As `call`, for answers that are JSON objects. Raises EngineAnswerError for any other."""
         answer = await self.call(method, path, body, timeout_s=timeout_s)
@@ -373,6 +385,27 @@ class PluginEngine(HttpEngine, ABC):
         """Without `model`, the gateway updates only adapters, and no option of the engine is refused."""
         super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)
         self._updates_model = model
+        self._is_sliced = True
+        """False for a plugin that is too old to work in slices."""
+
+    async def ping(self) -> None:
+        """Wait until the workers have answered a call that changes nothing, and needs no plugin."""
+        with contextlib.suppress(TimeoutError):  # the engine is being stopped
+            async with self.limits.waiting(f"{self.name} at {self._url}: a worker", Work.STEP):
+                while True:
+                    sent_s = time.monotonic()
+                    with contextlib.suppress(EngineHungError):  # this answer may have been lost too
+                        await self._ping(2 * self.limits.stall_s)
+                        break
+            self.limits.overtaken(sent_s)
+
+    async def _ping(self, timeout_s: float) -> None:
+        """Send one such call. By default, none is known."""
+        del timeout_s
+        raise EngineAnswerError(f"the workers of {self.name} cannot be pinged")
+
+    def _work(self, command: Command) -> Work:
+        return work_of(command, sliced=self._is_sliced)
 
     async def _settings(self) -> Mapping[str, Any]:
         """Return the start-up settings that the engine reveals."""
@@ -413,5 +446,5 @@ class PluginEngine(HttpEngine, ABC):
                 problem = NO_PLUGIN
             except EngineAnswerError as error:
                 problem = str(error)
-        self._has_plugin = not problem
+        self._has_plugin, self._is_sliced = not problem, all(worker.compares for worker in workers)
         return problem, workers

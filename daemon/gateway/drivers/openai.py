@@ -12,6 +12,7 @@ from ...engines.plugin_protocol import Command, Reply
 from ..response_stamp import Members
 from ..version_policy import Applied
 from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedError, HttpEngine, Load, Running
+from .limits import Work
 from .routes import GENERATION, Routes
 
 
@@ -50,7 +51,7 @@ class OpenAiEngine(HttpEngine):
                 remedy="leave them out, or serve them with sglang or vllm",
             )
         body = {"model_path": load.path, "weight_version": str(load.applied.version)}
-        answer = await self.table("POST", self._reload_path, body, timeout_s=self._load_timeout_s)
+        answer = await self.table("POST", self._reload_path, body, timeout_s=Work.LOAD)
         label = answer.get("weight_version")
         self._label = label if isinstance(label, str) else None
 

@@ -28,6 +28,7 @@ from .base import (
     checked_replies,
     member,
 )
+from .limits import Work
 from .routes import SGLANG
 
 FLUSH_S: Final = 10.0
@@ -59,7 +60,7 @@ class SglangEngine(PluginEngine):
         """Flush too: a retracted request would find its own prefix in the radix cache."""
         await self.table("POST", "/pause_generation", {"mode": "retract"})
         with contextlib.suppress(EngineRefusedError):  # the requests are retracted all the same
-            await self.call("POST", "/flush_cache")
+            await self.call("POST", "/flush_cache", timeout_s=Work.STEP)
 
     async def abort_all(self) -> None:
         """POST /abort_request."""
@@ -85,7 +86,7 @@ class SglangEngine(PluginEngine):
         }
         if full:
             body["load_format"] = "auto"
-        answer = await self.table("POST", "/update_weights_from_disk", body, timeout_s=self._load_timeout_s)
+        answer = await self.table("POST", "/update_weights_from_disk", body, timeout_s=Work.LOAD)
         if answer.get("success") is not True:
             raise EngineAnswerError(f"sglang did not load {load.path}: {answer.get('message', answer)}")
         if load.idle or full:
@@ -94,7 +95,7 @@ class SglangEngine(PluginEngine):
 
     async def flush(self) -> None:
         """POST /flush_cache."""
-        await self.call("POST", f"/flush_cache?timeout={FLUSH_S:g}", timeout_s=FLUSH_S + PROBE_S)
+        await self.call("POST", f"/flush_cache?timeout={FLUSH_S:g}", timeout_s=Work.STEP)
 
     async def set_version(self, version: int) -> None:
         """POST /update_weight_version."""
@@ -109,10 +110,14 @@ class SglangEngine(PluginEngine):
     async def _settings(self) -> Mapping[str, Any]:
         return await self.optional_table("GET", "/server_info")
 
+    async def _ping(self, timeout_s: float) -> None:
+        """GET /server_info asks every scheduler. /model_info asks none, and /health waits out a pause."""
+        await self.call("GET", "/server_info", timeout_s=timeout_s)
+
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /weights_checker; see `sglang_plugin`."""
         body = {"action": METHOD, "names": [msgspec.json.encode(command).decode()]}
-        answer = await self.table("POST", "/weights_checker", body, timeout_s=self._load_timeout_s)
+        answer = await self.table("POST", "/weights_checker", body, timeout_s=self._work(command))
         try:
             replicas = [msgspec.json.decode(part, type=list) for part in str(answer.get("message")).split("|")]
         except msgspec.DecodeError:
@@ -123,9 +128,9 @@ class SglangEngine(PluginEngine):
         """A duplicate name is rejected, so what has the name goes first; nothing runs on it (see the gate)."""
         if load.before is not None or await self.adapter_path(load.adapter) is not None:
             with contextlib.suppress(EngineRefusedError):  # it was not there: loading tells
-                await self.table("POST", "/unload_lora_adapter", {"lora_name": load.adapter})
+                await self.table("POST", "/unload_lora_adapter", {"lora_name": load.adapter}, timeout_s=Work.LOAD)
         body = {"lora_name": load.adapter, "lora_path": load.path}
-        answer = await self.table("POST", "/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+        answer = await self.table("POST", "/load_lora_adapter", body, timeout_s=Work.LOAD)
         loaded = answer.get("loaded_adapters")
         if answer.get("success") is not True or not isinstance(loaded, dict) or load.adapter not in loaded:
             raise EngineAnswerError(f"sglang did not load adapter {load.adapter}: {answer}")

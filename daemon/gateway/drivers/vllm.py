@@ -30,6 +30,7 @@ from .base import (
     checked_replies,
     member,
 )
+from .limits import Work
 from .routes import VLLM
 
 _ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
@@ -47,7 +48,7 @@ class VllmEngine(PluginEngine):
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
         path = f"/pause?mode={'wait' if idle else 'keep'}" + ("&clear_cache=false" if keep_cache else "")
-        await self.table("POST", path, timeout_s=self._load_timeout_s)
+        await self.table("POST", path)
         if (await self.table("GET", "/is_paused")).get("is_paused") is not True:
             raise EngineAnswerError("vllm did not pause")
 
@@ -68,22 +69,23 @@ class VllmEngine(PluginEngine):
         if load.adapter:
             body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": load.before is not None or full}
             try:
-                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
             except EngineRefusedError as error:
                 if error.status != 400 or body["load_inplace"] or "already been loaded" not in str(error):
                     raise
                 body["load_inplace"] = True  # a gateway before this one had loaded it
-                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
             return
         if self._has_plugin is None:  # a connection has failed, and a reload must not pass the plugin's checks by
             await self.probe_plugin()
         if self._has_plugin:
             await self.call_plugin(Reload(load.path))
         else:
-            await self._rpc("reload_weights", weights_path=load.path, is_checkpoint_format=True)
+            await self._rpc("reload_weights", Work.LOAD, weights_path=load.path, is_checkpoint_format=True)
         await self.set_version(load.applied.version)
         # Prefixes are kept apart by cache_salt; this gives their memory back, or does not while requests hold it.
-        await self.call("POST", "/reset_prefix_cache" + ("?reset_running_requests=true" if full else ""))
+        query = "?reset_running_requests=true" if full else ""
+        await self.call("POST", f"/reset_prefix_cache{query}", timeout_s=Work.STEP)
 
     async def confirm(self, load: Load) -> None:
         """The label that the engine says must be the one given, an adapter's path likewise."""
@@ -97,7 +99,7 @@ class VllmEngine(PluginEngine):
             raise EngineAnswerError(f"vllm reports version {label!r} after loading {load.applied.version}")
 
     async def running(self) -> Running:
-        """GET /weight_info. It waits for the current forward pass, so it gets the longer timeout."""
+        """GET /weight_info. It waits for the current forward pass."""
         label = (await self.table("GET", "/weight_info")).get("weight_version")
         return Running(label if isinstance(label, str) else None, None)
 
@@ -139,7 +141,7 @@ class VllmEngine(PluginEngine):
 
     async def flush(self) -> None:
         """POST /reset_prefix_cache."""
-        await self.call("POST", "/reset_prefix_cache?reset_running_requests=true")
+        await self.call("POST", "/reset_prefix_cache?reset_running_requests=true", timeout_s=Work.STEP)
 
     async def set_version(self, version: int) -> None:
         """POST /update_weight_version."""
@@ -190,9 +192,15 @@ class VllmEngine(PluginEngine):
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
         return (config.get("parallel_config") or {}) if isinstance(config, dict) else {}
 
+    async def _ping(self, timeout_s: float) -> None:
+        """List the workers' methods. /health and /weight_info ask no worker."""
+        await self.call("POST", "/collective_rpc", {"method": "__dir__"}, timeout_s=timeout_s)
+
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /collective_rpc."""
-        return checked_replies(await self._rpc(METHOD, message=msgspec.json.encode(command).decode()))
+        return checked_replies(
+            await self._rpc(METHOD, self._work(command), message=msgspec.json.encode(command).decode())
+        )
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
         """Detect the experts that vLLM is known to reload wrongly: unquantized ones on a CPU, and gpt-oss's."""
@@ -208,9 +216,9 @@ class VllmEngine(PluginEngine):
             return "without the plugin or VLLM_RELOAD_MODE=direct, vLLM keeps the old experts of a BF16 gpt-oss"
         return ""
 
-    async def _rpc(self, method: str, **kwargs: object) -> list[object]:
+    async def _rpc(self, method: str, work: Work, **kwargs: object) -> list[object]:
         body = {"method": method, "kwargs": kwargs}
-        results = (await self.table("POST", "/collective_rpc", body, timeout_s=self._load_timeout_s)).get("results")
+        results = (await self.table("POST", "/collective_rpc", body, timeout_s=work)).get("results")
         if not isinstance(results, list) or not results:
             raise EngineAnswerError(f"no vllm worker replied to {method}")
         return results

@@ -19,6 +19,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from ....protocol.ids import digest
 from ..access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER, is_preflight
+from ..drivers.limits import Limits
 from ..drivers.routes import SGLANG, UPDATES, VLLM, Kind, Routes
 from ..errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
 from .control_right import ControlRight
@@ -79,11 +80,11 @@ class EngineKey:
     """
 
     def __init__(
-        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], load_timeout_s: float
+        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], load_timeout_s: float | Limits
     ) -> None:
         self._keys = [f"Bearer {key}".encode() for key in keys]
         self._accepts = accepts
-        self._load_timeout_s = load_timeout_s
+        self._limits = Limits.of(load_timeout_s)
         self._accepted: set[bytes] = set()
         self._asking = asyncio.Lock()
 
@@ -99,7 +100,7 @@ class EngineKey:
             )
 
     async def _may_control(self, request: web.Request, name: bytes) -> bool:
-        deadline_s = time.monotonic() + (self._load_timeout_s if request.path in UPDATES else 0)
+        deadline_s = time.monotonic() + (self._limits.load_s if request.path in UPDATES else 0)
         while True:
             try:
                 return await self._ask(request, name)

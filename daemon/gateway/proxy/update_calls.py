@@ -17,6 +17,7 @@ from aiohttp import web
 
 from ...client.errors import LocalError
 from ..admission import AdmissionGate
+from ..drivers.limits import Limits
 from ..drivers.routes import PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from ..update.follower import Follower
@@ -64,13 +65,13 @@ class UpdateCalls:
         self,
         gate: AdmissionGate,
         followers: Mapping[str, Follower],
-        timeout_s: float,
+        timeout_s: float | Limits,
         control: GenerationControl | None = None,
     ) -> None:
         self._control = control
         self._gate = gate
         self._followers = followers
-        self._timeout_s = timeout_s
+        self._limits = Limits.of(timeout_s)
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
@@ -126,9 +127,9 @@ class UpdateCalls:
             await follower.look()
         # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
         latest = follower.head or (0, 0)
-        applied = None
+        applied, timeout_s = None, self._limits.load_s
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
@@ -139,7 +140,7 @@ class UpdateCalls:
                         raise GatewayStoppingError("the gateway is stopping")
                     await changed.wait()
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
-        raise UpdateTimeoutError(f"{label[:80]!r} is not served after {self._timeout_s:g} s: the engine has {has}")
+        raise UpdateTimeoutError(f"{label[:80]!r} is not served after {timeout_s:.5g} s: the engine has {has}")
 
     def _answers(self, stream: str, label: str, previous: str, applied: Applied, latest: Order) -> bool:
         """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from ..admission import AdmissionGate
 from ..drivers.base import Engine
+from ..drivers.limits import Limits
 from .group_lease import Group
 from .loader import Loader
 from .state_machine import Machine
@@ -25,3 +26,4 @@ class UpdateContext:
     machine: Machine = field(default_factory=Machine)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The engine lock. It keeps a check of the engine from seeing an update half done."""
+    limits: Limits = field(default_factory=Limits)

@@ -29,7 +29,7 @@ from ...engines.plugin_protocol import (
     Verify,
 )
 from ...errors import BadInputError
-from ..drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
+from ..drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, HttpEngine, Load
 from ..version_policy import Applied
 from . import model_config
 
@@ -40,6 +40,7 @@ _MAX_DELTA_SHARE: Final = 0.25
 """In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
 _SMALL_DELTA_BYTES: Final = 1 << 20
 _POLL_S: Final = 0.01
+_MAX_POLL_S: Final = 1.0
 _GENERATE_S: Final = 0.1
 """How long the engine generates between two slices of tracing or calibration."""
 
@@ -340,16 +341,18 @@ class Loader:
             relative=relative,
         )
         began_s = read_s = time.monotonic()
+        limit_s = max(self._timeout_s, self._engine.limits.load_s if isinstance(self._engine, HttpEngine) else 0.0)
         while True:
             replies = await self._engine.call_plugin(command)
             if not any(reply.pending for reply in replies):
                 break
             now_s = time.monotonic()
-            if now_s - began_s > self._timeout_s:
-                raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
+            if now_s - began_s > limit_s:
+                raise EngineAnswerError(f"the workers did not prepare it within {limit_s:.5g} s")
             if any(reply.reading for reply in replies):  # or each of hundreds of slices would wait longer than the last
                 read_s = now_s
-            await asyncio.sleep(_POLL_S + (now_s - read_s) / 20)  # an RPC that waited would stop generation
+            # An RPC that waited would stop generation.
+            await asyncio.sleep(min(_POLL_S + (now_s - read_s) / 20, _MAX_POLL_S))
         if relative and (mismatched := await self._prove(replies)):
             raise WeightsDifferError(
                 f"tensor {mismatched[0]!r} in the engine differs from version {command.start}: "

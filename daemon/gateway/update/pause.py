@@ -34,7 +34,7 @@ class PauseControl:
 
     def __init__(self, context: UpdateContext) -> None:
         self._engine, self._gate = context.engine, context.gate
-        self._machine, self._lock = context.machine, context.lock
+        self._machine, self._lock, self._limits = context.machine, context.lock, context.limits
         self._freeze: Callable[[], Awaitable[None]] | None = None
         """Pauses the engine as the trainer asked, until the trainer resumes it."""
         self._owes_resume = False
@@ -110,9 +110,10 @@ class PauseControl:
                 _log.warning("resume not confirmed", reason=str(error) or "the engine is busy")
 
     def engine_stopped(self) -> None:
-        """Forget the freeze, which has ended with the engine's process."""
+        """Forget the freeze, which ends with the engine's process, and close the calls that would delay its exit."""
         self._freeze = None
+        self._limits.stop("the engine is being replaced")
 
     def engine_started(self) -> None:
-        """Forget a failed pause of the previous process."""
-        self._owes_resume = False
+        """Forget a failed pause of the previous process, and allow calls again."""
+        self._owes_resume, self._limits.stopped = False, ""

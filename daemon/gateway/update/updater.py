@@ -3,8 +3,8 @@
 Invariant: an answer's label names the weights that produced it. `ServingState` alone sets and withdraws labels, and
 sets one only after the engine has confirmed the weights. One update runs at a time.
 
-Tasks: `run` owns the update task, the monitor's task and, per stream, tasks that poll the group for doubts, verify the
-engine and await the next delta. All share one event loop with the request handlers.
+Tasks: `run` owns the update task, the monitor's, the watchdog's and, per stream, tasks that poll the group for doubts,
+verify the engine and await the next delta. All share one event loop with the request handlers.
 
 Locking: whoever changes, polls or verifies the engine holds the engine lock, `UpdateContext.lock`. The order is leases,
 engine lock, closed gate. Where a lease is taken under the lock instead, the wait for it has a time limit. So has the
@@ -29,6 +29,7 @@ from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
 from ..drivers.base import Engine, EngineAsleepError, EngineError
+from ..drivers.limits import Limits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, next_version
 from .attempts import Attempts
@@ -36,6 +37,7 @@ from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
 from .checks.sum_health import SumHealth
 from .checks.verifier import Verifier
+from .checks.watchdog import Watchdog
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
@@ -56,6 +58,7 @@ class Updater:
     """Schedules one engine's updates. Set `serving.followers`, then start `run`."""
 
     context: UpdateContext
+    limits: Limits
     serving: ServingState
     attempts: Attempts
     pauses: PauseControl
@@ -78,7 +81,8 @@ class Updater:
         verify_period_s: float = 0.0,
     ) -> None:
         self.loader = loader or Loader(engine)
-        self.context = context = UpdateContext(engine, gate, group, self.loader, watch_s)
+        self.limits = getattr(engine, "limits", None) or Limits()  # a driver that was written for a release has none
+        self.context = context = UpdateContext(engine, gate, group, self.loader, watch_s, limits=self.limits)
         self.serving = serving = ServingState(gate, engine.name)
         self.attempts = Attempts()
         self.pauses = PauseControl(context)
@@ -107,6 +111,7 @@ class Updater:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.monitor.run())
+                tasks.create_task(Watchdog(self.context, self.serving, self.monitor).run())
                 tasks.create_task(self._drive())
                 for follower in self.serving.followers:
                     if self.context.group.has_members:

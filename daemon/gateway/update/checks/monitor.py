@@ -68,7 +68,8 @@ class EngineMonitor:
         """Ask the engine what it holds, and forget what it no longer holds. An engine that is down is not asked."""
         if not self._serving.down:
             async with self._context.lock:
-                await self._look(adopt=True)
+                if not self._serving.down:  # at SIGTERM, vLLM waits for a call that its workers will never answer
+                    await self._look(adopt=True)
         if self._serving.down:  # also if that began during the poll, which may have opened the gate
             self._serving.take_down(self._serving.down)
 
@@ -81,7 +82,7 @@ class EngineMonitor:
             if base:
                 self._compare(base, running)
             await self.check_condition()
-            serving.engine_failure = ""
+            serving.engine_failure = serving.engine_failure if self._context.limits.overdue else ""
             if adopt and base and not self._gate.applied(base.target.stream):
                 await self._adopt(base, running)
             await self._compare_adapters()
