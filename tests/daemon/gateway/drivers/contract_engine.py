@@ -29,6 +29,7 @@ class ContractEngine:
 
     kind = ""
     boot_label: str | None = "default"
+    worker_routes: tuple[str, ...] = ()
     ends_with_connection = True
     """Whether a request ends when its connection is closed."""
 
@@ -38,6 +39,10 @@ class ContractEngine:
         """What goes wrong next, by route: "refuse", "garbage", "hang", "die", and what the servers add."""
         self.go_on = asyncio.Event()
         """Ends the fault "wait"."""
+        self.workers_free = asyncio.Event()
+        """While this is clear, the calls that need the workers wait."""
+        self.workers_free.set()
+        self.waiting: list[str] = []
         self.calls: list[tuple[str, Any]] = []
         """Commands that came in, in order: the path, and the body or the query."""
         self.generated: list[dict[str, Any]] = []
@@ -106,6 +111,12 @@ class ContractEngine:
     async def _authorize(self, request: web.Request, handler: Any) -> web.StreamResponse:
         if self.key and self.needs_key(request.path) and request.headers.get("Authorization") != f"Bearer {self.key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
+        if request.path in self.worker_routes and not self.workers_free.is_set():
+            self.waiting.append(request.path)
+            try:
+                await self.workers_free.wait()
+            finally:
+                self.waiting.remove(request.path)
         return await handler(request)
 
     def cached(self, result: str, key_field: str = "", last_event: dict[str, Any] | None = None) -> Any:

@@ -12,6 +12,7 @@ LOGPROB = "-0.12345678901234567"
 
 class ContractSglang(ContractEngine):
     kind = "sglang"
+    worker_routes = ("/server_info", "/weights_checker", "/flush_cache", "/update_weights_from_disk")
     options = None
     """More start-up settings."""
     adapters_listed = True

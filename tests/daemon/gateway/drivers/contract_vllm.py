@@ -14,6 +14,7 @@ from patchswarm.daemon.engines.plugin_protocol import METHOD
 class ContractVllm(ContractEngine):
     kind = "vllm"
     boot_label = None
+    worker_routes = ("/collective_rpc",)
     replicas = 1
     parallel = None
     """The data-parallel settings, if there are replicas."""

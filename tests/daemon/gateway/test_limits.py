@@ -1,0 +1,166 @@
+"""An engine whose workers stop answering is soon out of service. One that is only slow loses nothing."""
+
+import asyncio
+
+import pytest
+from daemon.single import until
+
+from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
+from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
+from patchswarm.daemon.gateway.drivers.limits import Limits, Work, work_of
+from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+
+LOADS = {"sglang": "/update_weights_from_disk", "vllm": "/collective_rpc"}
+COMPLETE = "/v1/completions"
+
+
+@pytest.fixture(params=LOADS)
+def engine(request, sglang, vllm):
+    return sglang if request.param == "sglang" else vllm
+
+
+def loads(engine):
+    return sum(path == LOADS[engine.kind] and body.get("method") != "__dir__" for path, body in engine.calls)
+
+
+async def begin_slow_load(node, engine):
+    engine.faults[LOADS[engine.kind]] = ["wait"]
+    await node.commit(2)
+    await until(lambda: loads(engine) == 2)
+    engine.workers_free.clear()
+
+
+def end_slow_load(engine):
+    engine.go_on.set()
+    engine.workers_free.set()
+
+
+@pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
+async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing):
+    await node.commit(1)
+    gateway = await open_gateway(engine, stall_timeout_s=1.0)
+    await gateway.at(1)
+    await engine.allow(0)
+    running = asyncio.create_task(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
+    await engine.until(lambda: engine.running)
+    if doing == "holding the lock":
+        await gateway.updater.context.lock.acquire()
+    elif doing == "draining":
+        await node.commit(2)
+        await gateway.until(lambda status: status.state == "pausing")
+    engine.workers_free.clear()
+    answer = await running
+    assert (answer.status, answer.json()["error"]["type"]) == (503, "EngineUnavailable")
+    health = await gateway.ask("/health?held=ok")
+    assert health.status == 503
+    assert "did not answer within 1 s (--stall-timeout)" in health.json()["reasons"][0]
+    engine.workers_free.set()
+    await engine.allow(None)
+    version = 2 if doing == "draining" else 1
+    await gateway.at(version)
+    await gateway.until(lambda status: status.ready)
+    assert (await gateway.generate(COMPLETE)).json()["weight_version_end"] == version == loads(engine)
+
+
+async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gateway, node, engine):
+    await node.commit(1)
+    gateway = await open_gateway(engine, stall_timeout_s=1.0)
+    await gateway.at(1)
+    async with gateway.updater.context.lock:
+        await engine.stop()
+        await gateway.until(lambda status: "no answer" in str(status.faults))
+
+
+async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_the_limit(open_gateway, node, engine):
+    await node.commit(1)
+    gateway = await open_gateway(engine, load_timeout_s=0.1)
+    await gateway.at(1)
+    limits = gateway.updater.limits
+    limit_s = limits.load_s
+    await begin_slow_load(node, engine)
+    held = await gateway.generate(COMPLETE)
+    assert held.status == 503
+    assert "--load-timeout" in held.json()["error"]["message"]
+    assert (await gateway.ask("/health?held=ok")).status == 503
+    await until(lambda: limits.loading_s > 5 * limit_s)
+    assert (node.open_leases, engine.waiting.count("/update_weights_from_disk")) == (1, 0)
+    end_slow_load(engine)
+    assert (await gateway.at(2)).moves[-1].loads == 1
+    await gateway.until(lambda status: status.ready)
+    assert loads(engine) == 2
+    assert limits.load_s > 15 * limit_s
+
+
+async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_gateway, node, engine):
+    await node.commit(1)
+    gateway = await open_gateway(engine, load_timeout_s=0.1)
+    await gateway.at(1)
+    limits = gateway.updater.limits
+    limits.measured(1800)
+    assert limits.load_s == 5400
+    await begin_slow_load(node, engine)
+    limits.stall_s = 0.1
+    held = asyncio.create_task(gateway.generate(COMPLETE))
+    await until(lambda: limits.loading_s > 0.5)
+    assert (await gateway.ask("/health?held=ok")).status == 200
+    limits.stall_s = 25.0
+    end_slow_load(engine)
+    assert (await held).json()["weight_version_start"] == 2
+
+
+async def test_calls_that_wait_behind_a_load_get_their_whole_limit_after_it():
+    limits = Limits()
+    limits.stall_s = 0.5
+    async with limits.waiting("poll", Work.STEP):
+        async with limits.waiting("reload", Work.LOAD):
+            await asyncio.sleep(0.6)
+            assert limits.overdue == ""
+        assert limits.overdue == ""
+        await until(lambda: limits.overdue.startswith("poll did not answer"))
+
+
+@pytest.mark.parametrize(
+    ("command", "sliced", "work"),
+    [
+        (Describe(), True, Work.STEP),
+        (Continue(), True, Work.STEP),
+        (Compare("path", "pass"), True, Work.STEP),
+        (Commit("m", reload=False), True, Work.STEP),
+        (Inspect("path", sliced=True), True, Work.STEP),
+        (Inspect("path", sliced=True), False, Work.LOAD),
+        (Commit("m", reload=True), True, Work.LOAD),
+        (Commit("m", reload=False, check=True), True, Work.LOAD),
+        (Reload("path"), True, Work.LOAD),
+    ],
+)
+def test_only_commands_that_may_read_the_whole_model_get_the_load_limit(command, sliced, work):
+    assert work_of(command, sliced=sliced) is work
+
+
+async def test_a_driver_without_a_gateway_gives_up_after_its_limit(vllm):
+    vllm.faults["/weight_info"] = ["hang"]
+    async with VllmEngine(vllm.url, load_timeout_s=0.1) as driver:
+        with pytest.raises(EngineHungError, match="GET /weight_info did not answer"):
+            await driver.running()
+
+
+async def test_no_call_stays_open_or_begins_once_the_engine_is_being_stopped(open_gateway, node, vllm):
+    await node.commit(1)
+    gateway = await open_gateway(vllm)
+    await gateway.at(1)
+    updater = gateway.updater
+    async with updater.context.lock:
+        vllm.workers_free.clear()
+        call = asyncio.create_task(updater.context.engine.probe_plugin())
+        await until(lambda: vllm.waiting)
+        poll = asyncio.create_task(updater.monitor.look())
+        await asyncio.sleep(0)
+        updater.pauses.engine_stopped()
+        updater.serving.engine_stopped("a restart")
+        with pytest.raises(EngineGoneError, match=r"^the engine is being replaced$"):
+            await call
+        with pytest.raises(EngineGoneError, match="being replaced"):
+            await updater.context.engine.resume()
+    await poll
+    await until(lambda: not vllm.waiting)
+    assert gateway.status.reasons[0] == "the engine is not available: a restart"
