@@ -21,7 +21,7 @@ from .placement.tracing import model_tensors, storage_id, trace
 from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply
 from .slices import SLICE_S, Job
 from .tensor_names import model_folder
-from .worker import Worker
+from .worker import Worker, failure
 
 _log = logging.getLogger(__name__)
 _FOLDER: Final = "draft"
@@ -108,10 +108,9 @@ class Drafts:
                     command = msgspec.structs.replace(command, path=str(Path(path) / draft.folder))
                 return draft.worker.handle(msgspec.json.encode(command).decode())
         except Exception as error:  # the engine must survive whatever a loader raises
-            _log.exception("patchswarm: command failed")
             if isinstance(command, Reload | Loaded | Commit):  # the target goes on without it
                 draft.worker.forget()
-            return Reply(error=f"{type(error).__name__}: {error}"[:500])
+            return failure(command, error)
 
 
 def _own_tensors(
@@ -143,6 +142,7 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         manifest=target.manifest if all(each.manifest == target.manifest for each in drafts) else "",
         pending=any(each.pending for each in every),
         check=any(each.check for each in every),
+        starved=any(each.starved for each in every),
         checked=sum(each.checked for each in every),
         repacked=sum(each.repacked for each in every),
         compared=sum(each.compared for each in every),

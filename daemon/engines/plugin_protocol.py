@@ -70,6 +70,8 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     """Stay prepared for relative deltas. A worker that is not prepares from `path`. See `Loaded.keep`."""
     relative: bool = False
     """Fetch steps instead of values, and reply with the sums that prove them. Only for workers that are `relative`."""
+    timeout_s: float = 600.0
+    """How long the daemon may take to build the delta."""
 
 
 class Commit(msgspec.Struct, frozen=True, tag=True):
@@ -150,6 +152,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The inspected checkpoint fills every parameter."""
     missing: str = ""
     """A weight matrix for which the inspected checkpoint has no tensor."""
+    starved: bool = False
+    """The inspection ran out of device memory. `Loaded` tries again, and has more in a pause that clears the cache."""
     text_only: bool = False
     """The model has no encoder cache that an update must clear."""
     checked: int = 0

@@ -19,8 +19,9 @@ from ..client.connection import DaemonAddress, read_json
 from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
 from ..client.discovery import find_daemon
-from ..client.errors import ConnectionLostError, LoadInFullError, NotRunningError, UnavailableError, UnknownVersionError
+from ..client.errors import ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
 from ..client.schemas import TensorSums
+from ..errors import DaemonError
 from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
 from .checks.comparison import Comparison
@@ -203,12 +204,13 @@ class Worker(ABC):
     def handle(self, message: str) -> Reply:
         """Run one JSON command. Failures are returned, never raised."""
         try:
-            return self._run(msgspec.json.decode(message, type=Command))
-        except (UpdateRefusedError, NotRelativeError, LoadInFullError) as error:
-            return Reply(error=error.args[0])
+            command = msgspec.json.decode(message, type=Command)
+        except msgspec.DecodeError as error:  # a newer gateway may go on without it
+            return Reply(error=f"the plugin does not know this command ({error})")
+        try:
+            return self._run(command)
         except Exception as error:  # the engine must survive whatever a loader raises
-            _log.exception("patchswarm: command failed")
-            return Reply(error=f"{type(error).__name__}: {error}"[:500])
+            return failure(command, error)
 
     def _run(self, command: Command) -> Reply:
         self._spent = None
@@ -352,11 +354,14 @@ class Worker(ABC):
             raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
         if delta.relative != command.relative:
             raise UpdateRefusedError("the daemon sent another kind of delta than the worker asked for")
-        if command.relative:
-            return Stepping(self._prepared(), delta, cursor)
+        try:
+            if command.relative:
+                return Stepping(self._prepared(), delta, cursor)
+            writes, relative = weights.translate(delta), self._relative if command.keep else _UNPREPARED
+        except ValueError as error:  # the version has other dtypes or shapes
+            raise UpdateRefusedError(str(error)) from None
         if problem := _scales_problem(weights.unproven_scales(delta)):
             raise UpdateRefusedError(problem)
-        writes, relative = weights.translate(delta), self._relative if command.keep else _UNPREPARED
         if isinstance(relative, RelativeMap):
             writes += relative.copier.translate(delta, delta.body)
         elif relative == _UNPREPARED and command.keep and command.path:
@@ -522,6 +527,14 @@ class Worker(ABC):
         return reply
 
 
+def failure(command: Command, error: Exception) -> Reply:
+    """Return the reply for a command that raised. A refusal is not logged: the gateway reports what it does instead."""
+    if isinstance(error, UpdateRefusedError | NotRelativeError | DaemonError):
+        return Reply(error=error.args[0][:500])
+    _log.error("patchswarm: %s failed", type(command).__name__, exc_info=error)
+    return Reply(error=f"{type(error).__name__}: {error}"[:500])
+
+
 def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:
     if not weights.direct:
         return "the engine holds no tensor as the checkpoint stores it"
@@ -560,10 +573,10 @@ def _fetch(command: Stage) -> Delta:
         ready = calls.next_delta(
             command.stream, command.start, command.end, _DELTA_WAIT_S, command.after_doubts, relative=command.relative
         )
-        with daemon.exchange(ready.method, ready.path, query=ready.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
+        with daemon.exchange(ready.method, ready.path, query=ready.query, timeout_s=command.timeout_s) as answer:
             answer.read()
     call = calls.delta(command.stream, command.start, command.end, command.after_doubts, relative=command.relative)
-    return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
+    return fetch_delta(daemon, call, command.timeout_s, command.max_bytes)
 
 
 def _fetch_sums(command: CompareSums) -> TensorSums:

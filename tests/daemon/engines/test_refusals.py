@@ -1,0 +1,50 @@
+"""What a worker logs when it cannot carry out a command."""
+
+import msgspec
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+from daemon.engines.sharded_model import checkpoint
+from daemon.engines.test_relative import drifting, rig, two_ranks  # noqa: F401
+
+from patchswarm.daemon.client import errors
+from patchswarm.daemon.engines import worker
+from patchswarm.daemon.engines.plugin_protocol import Reload
+
+
+@pytest.mark.parametrize(
+    "kind", [errors.UnavailableError, errors.UnknownVersionError, errors.VersionNotReadyError, errors.NotRunningError]
+)
+async def test_a_delta_that_the_daemon_cannot_give_is_a_reason_and_no_failure(rig, monkeypatch, caplog, kind):  # noqa: F811
+    def fetch(_):
+        raise kind("the step is not here")
+
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    monkeypatch.setattr(worker, "_fetch", fetch)
+    plan = await rig.loader.plan(rig.files(1), 0)
+    assert (plan.method, plan.reason) == ("full", "the delta is not available: rank 0: the step is not here")
+    assert caplog.records == []
+
+
+async def test_a_delta_of_another_dtype_is_a_reason_and_no_failure(rig, caplog):  # noqa: F811
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    rig.versions = [each | {"q": each["q"].half()} for each in versions]
+    assert await rig.loader.plan_without_files(rig.no_files(), 0) is None
+    assert "where the model has" in rig.loader.files_reason
+    assert caplog.records == []
+
+
+async def test_only_an_unexpected_error_is_logged_with_its_traceback(rig, caplog):  # noqa: F811
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    rank = rig.workers[0]
+    assert "does not know this command" in rank.handle('{"type": "FromANewerGateway"}').error
+    assert caplog.records == []
+    rank.reload = lambda *_: 1 / 0
+    assert "ZeroDivisionError" in rank.handle(msgspec.json.encode(Reload(rig.files(1).path)).decode()).error
+    assert caplog.messages == ["patchswarm: Reload failed"]
+    assert caplog.records[0].exc_info[0] is ZeroDivisionError
