@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hmac
 import socket
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -48,7 +49,8 @@ from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status
 from .update.follower import Follower, Target
-from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Renewal, SlotQuery
+from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Member, Renewal, SlotQuery
+from .update.links import SOCKET, Links
 from .update.loader import Loader, UpdateMode
 from .update.updater import WATCH_S, Updater
 from .version_policy import Staleness
@@ -97,6 +99,11 @@ class GatewayConfig:
     """HOST:PORT of the gateways on the other hosts of the engine."""
     token: str = ""
     """What the hosts of a group know each other by."""
+    members: tuple[Member, ...] = ()
+    """Further hosts of the engine, each with a token of its own. They are dialled with `member_tls`."""
+    member_tls: ssl.SSLContext | None = None
+    links: Links | None = None
+    """Where this host links the versions that it holds, if the hosts' slots are at different paths."""
     watch_s: float = WATCH_S
     update: UpdateMode = "auto"
     engine_keys: tuple[str, ...] = field(default=(), repr=False)
@@ -172,15 +179,15 @@ async def serve_gateway(
     """
     config.check()
     async with contextlib.AsyncExitStack() as stack:
-        listener = stack.enter_context(_listen(*config.listen))
+        listener = stack.enter_context(listening(*config.listen))
         client = await stack.enter_async_context(AsyncClient(config.socket))
         gate, listeners, guest_port = AdmissionGate(), [listener], 0
         if config.engine == "none":
-            book = HoldBook(client)
+            book = HoldBook(client, config.links)
             stack.push_async_callback(book.close)
             role = _member(config, book, gate)
         else:
-            listeners.append(stack.enter_context(_listen(_tunnel_host(listener), 0)))
+            listeners.append(stack.enter_context(listening(_tunnel_host(listener), 0)))
             guest_port = listeners[1].getsockname()[1]
             right = ControlRight(client, config.streams, config.access, guest_port)
             role = await _leader(config, client, gate, right, stack, updater_type)
@@ -234,9 +241,12 @@ async def _leader(
     updater_type: type[Updater],
 ) -> _Role:
     engine = await stack.enter_async_context(_engine(config))
-    group = await stack.enter_async_context(Group(client, config.group, config.token))
+    group = await stack.enter_async_context(
+        Group(client, (*config.group, *config.members), config.token, links=config.links, tls=config.member_tls)
+    )
     tasks = await stack.enter_async_context(_tasks())
-    loader = Loader(engine, config.update, config.socket, config.load_timeout_s, delta_check=config.delta_check)
+    daemon = config.links.root / SOCKET if config.links else config.socket
+    loader = Loader(engine, config.update, daemon, config.load_timeout_s, delta_check=config.delta_check)
     updater = updater_type(
         engine,
         gate,
@@ -460,7 +470,7 @@ def _json(value: msgspec.Struct) -> web.Response:
 
 
 @contextlib.contextmanager
-def _listen(host: str, port: int) -> Iterator[socket.socket]:
+def listening(host: str, port: int) -> Iterator[socket.socket]:
     """A listening socket. Raises InUseError, or BadInputError for a host that is not ours."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
@@ -470,6 +480,8 @@ def _listen(host: str, port: int) -> Iterator[socket.socket]:
     with listener:
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if host == "::":
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             listener.bind((host, port))
         except OSError as error:
             raise InUseError(f"{host}:{port}: cannot listen here: {error.strerror}; choose another --listen") from None
@@ -480,7 +492,7 @@ def _tunnel_host(listener: socket.socket) -> str:
     """Return the address at which the daemon dials this listener: loopback for a wildcard, if the host has it."""
     host: str = listener.getsockname()[0]
     if is_wildcard(host):
-        with contextlib.suppress(InUseError), _listen("::1" if ":" in host else "127.0.0.1", 0) as probe:
+        with contextlib.suppress(InUseError), listening("::1" if ":" in host else "127.0.0.1", 0) as probe:
             host = probe.getsockname()[0]
     return host
 

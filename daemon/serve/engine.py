@@ -27,7 +27,7 @@ from ..gateway.update.supervised import SupervisedUpdater
 from ..runtime.threads import finish
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
-from .leader import OtherNodes
+from .nodes.others import OtherNodes
 from .processes import Process, Processes, describe_exit
 from .weights import Bars, lease_current
 
@@ -169,7 +169,7 @@ class EngineSupervisor:
         try:
             async with asyncio.timeout(self._settings.start_timeout_s):
                 await self._wait_until_healthy()
-                await self._updater.engine_started(lease, files, holds)
+                await self._updater.engine_started(lease, files, holds, path=self._updater.context.group.path_of(lease))
         except TimeoutError:
             return _End(
                 f"it was not ready within {format_duration(self._settings.start_timeout_s)}",

@@ -15,6 +15,7 @@ from typing import Final
 
 from ..engines.refused_options import REFUSED
 from ..errors import BadInputError, reason
+from .nodes.placement import Placement, is_on
 from .processes import child_environment
 
 HOST: Final = "127.0.0.1"
@@ -22,12 +23,10 @@ HOST: Final = "127.0.0.1"
 _MODEL: Final = "serve starts the engine on the stream's current version; to save a download, give --base before '--'"
 _ADDRESS: Final = "the engine listens on loopback, and clients use --gateway-listen; --engine-port sets its own port"
 _HTTP: Final = "the gateway needs the engine's plain HTTP API; for TLS, give --tls-cert before '--'"
-_HOSTS: Final = "serve runs an engine on one host; for several, start the engine and 'patchswarm gateway --group'"
 _CONFLICTS: Final = {
     **dict.fromkeys(("model", "model-path", "model-tag", "model-weights", "delete-ckpt-after-loading"), _MODEL),
     **dict.fromkeys(("host", "port", "uds"), _ADDRESS),
     **dict.fromkeys(("ssl-certfile", "ssl-keyfile", "grpc", "grpc-mode"), _HTTP),
-    "headless": _HOSTS,
     "admin-api-key": "serve generates this key and gives it to the gateway",
     "weight-version": "the gateway sets the version",
 }
@@ -54,6 +53,7 @@ class EngineCommand:
     api_keys: tuple[str, ...] = field(repr=False)
     adapters: bool
     admin_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
+    placement: Placement = field(default_factory=Placement)
 
     @classmethod
     def of(
@@ -66,8 +66,12 @@ class EngineCommand:
         given = _options(arguments)
         added = [] if "served-model-name" in given else ["--served-model-name", name]
         added += ["--enable-lora"] if adapters and "enable-lora" not in given else []
+        placement = Placement.of(kind, given)
+        if kind == "vllm" and placement.rank:
+            added += [] if is_on(given, "headless") else ["--headless"]
+            added += ["--api-server-count", "0"] if given.keys() & {"api-server-count", "asc"} else []
         keys = given.get("api-key") or (os.environ.get("VLLM_API_KEY", "").split() if kind == "vllm" else [])
-        return cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters)
+        return cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters, placement=placement)
 
     @property
     def keys(self) -> tuple[str, ...]:
@@ -156,8 +160,6 @@ def _check(given: dict[str, list[str]], where: str) -> None:
         why = _CONFLICTS.get(name, "")
         if name == "load-format" and not _OTHER_SOURCES.isdisjoint(map(str.lower, values)):
             why = "the engine must load the version's own files"
-        elif name == "nnodes" and values != ["1"]:
-            why = _HOSTS
         elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # or cut short
             why = f"leave it out: --{option} {REFUSED[option]}"
         if why:

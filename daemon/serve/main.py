@@ -6,16 +6,19 @@ import asyncio
 import contextlib
 import os
 import signal
-from dataclasses import dataclass, replace
+from collections.abc import Coroutine, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
 from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
 from ..config.home import Home
 from ..config.units import format_address
 from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
+from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
@@ -25,10 +28,25 @@ from .base import Repository
 from .daemon import DaemonSupervisor, tell_of_foreign_daemon
 from .engine import EngineSettings, EngineSupervisor, reserve_port
 from .engine_command import HOST
+from .nodes.credentials import Credentials
+from .nodes.leader import Leader
+from .nodes.member import MemberNode
 from .processes import Processes
 from .weights import Bars
 
 _log: Final = structlog.get_logger(__name__)
+_REFRESH_S: Final = 1.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupSettings:
+    """What a node needs if its engine has several."""
+
+    port: int
+    """Where the first node listens for the others."""
+    credentials: Credentials
+    settings: Mapping[str, str]
+    """What must be equal on all nodes, by the name under which the user sets it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +61,7 @@ class Settings:
     engine: EngineSettings
     bars: Bars | None
     as_json: bool
+    group: GroupSettings | None = None
 
 
 def run(settings: Settings) -> None:
@@ -61,38 +80,109 @@ def run(settings: Settings) -> None:
 async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Event) -> None:
     config = replace(settings.gateway, engine_url=f"http://{HOST}:{port}", engine_keys=settings.engine.command.keys)
     config = replace(config, early=settings.home is not None)
-    manager, processes = ServiceManager.of(os.environ), Processes()
-    tasks: list[asyncio.Task[object]] = []
-    async with AsyncClient(config.socket) as client, contextlib.AsyncExitStack() as children:
+    async with AsyncClient(config.socket) as client, contextlib.AsyncExitStack() as stack:
+        host = _Host(settings, client, stack, stop)
+        if settings.group is None:
+            await _lead(host, config, port, folder, None)
+            return
+        group, placement = settings.group, settings.engine.command.placement
+        shared = stack.enter_context(links.reserve(f"{config.stream[:48]}-{group.port}", placement.leader))
+        host.own(_keep_fresh(group.credentials, shared))
+        shared.put(links.SOCKET, Path(config.socket or ""))
+        config = replace(config, links=shared)
+        if placement.rank == 0:
+            leader = Leader(placement, group.settings, group.credentials, shared, client, config.grace_s)
+            config = replace(config, members=leader.seats, member_tls=group.credentials.client)
+            await _lead(host, config, port, folder, leader)
+        else:
+            command, tell = settings.engine.command, host.manager.status
+            member = MemberNode(command, group.settings, group.credentials, shared, client, group.port, tell)
+            await _follow(host, config, port, folder, member)
 
-        def own(task: asyncio.Task[object]) -> None:
-            """Tasks end in reverse order, and only after the gateway: its requests need the engine and the daemon."""
-            tasks.append(task)
-            children.push_async_callback(_end, task)
 
-        async with serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
-            assert isinstance(gateway.updater, SupervisedUpdater)
-            _log.info("gateway ready", listen=format_address(*gateway.address), engine_url=config.engine_url)
-            own(asyncio.create_task(stop.wait()))
-            own(asyncio.create_task(_feed_watchdog(manager, gateway)))
-            if settings.home is None:
-                tell_of_foreign_daemon(config.stream, settings.base)
-                asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
-            else:
-                daemon = DaemonSupervisor(
-                    processes, client, settings.home, config.stream, settings.base, as_json=settings.as_json
-                )
-                asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, daemon.reload)
-                own(asyncio.create_task(daemon.run()))
-            engine = EngineSupervisor(
-                settings.engine, processes, client, gateway.updater, folder, port, manager.status, settings.bars
+@dataclass
+class _Host:
+    """What every node runs. Its tasks end in reverse order, and only after the gateway, whose requests need them."""
+
+    settings: Settings
+    client: AsyncClient
+    stack: contextlib.AsyncExitStack
+    stop: asyncio.Event
+    manager: ServiceManager = field(default_factory=lambda: ServiceManager.of(os.environ))
+    processes: Processes = field(default_factory=Processes)
+    _tasks: list[asyncio.Task[object]] = field(default_factory=list)
+
+    def own(self, work: Coroutine[Any, Any, object]) -> None:
+        self._tasks.append(task := asyncio.create_task(work))
+        self.stack.push_async_callback(_end, task)
+
+    def start(self, gateway: RunningGateway) -> None:
+        """Run the daemon, if it is ours, and answer signals and the service manager."""
+        settings, stream = self.settings, self.settings.engine.stream
+        self.own(self.stop.wait())
+        self.own(_feed_watchdog(self.manager, gateway))
+        if settings.home is None:
+            tell_of_foreign_daemon(stream, settings.base)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
+        else:
+            daemon = DaemonSupervisor(
+                self.processes, self.client, settings.home, stream, settings.base, as_json=settings.as_json
             )
-            own(asyncio.create_task(engine.run(stop)))
-            manager.ready()  # the weights may be hours away, and a unit that is still starting has no watchdog
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            stop.set()
-            manager.stopping()
-            await gateway.stop()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, daemon.reload)
+            self.own(daemon.run())
+
+    async def until_stopped(self) -> None:
+        """Wait for a signal, or for the end of a task."""
+        self.manager.ready()  # the weights may be hours away, and a unit that is still starting has no watchdog
+        await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+        self.stop.set()
+        self.manager.stopping()
+
+
+async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, leader: Leader | None) -> None:
+    """Run an engine's only node, or its first."""
+    settings = host.settings
+    async with serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
+        updater = gateway.updater
+        assert isinstance(updater, SupervisedUpdater)
+        _log.info("gateway ready", listen=format_address(*gateway.address), engine_url=config.engine_url)
+        if leader and settings.group:
+            await host.stack.enter_async_context(leader.leading(settings.group.port, updater))
+        host.start(gateway)
+        engine = EngineSupervisor(
+            settings.engine,
+            host.processes,
+            host.client,
+            updater,
+            folder,
+            port,
+            host.manager.status,
+            settings.bars,
+            leader,
+        )
+        host.own(engine.run(host.stop))
+        await host.until_stopped()
+        await gateway.stop()
+
+
+async def _follow(host: _Host, config: GatewayConfig, port: int, folder: Path, member: MemberNode) -> None:
+    """Run one of an engine's other nodes."""
+    async with member.answering(config), serve_gateway(member.gateway(config)) as gateway:
+        host.start(gateway)
+        host.own(member.watch_daemon(config.stream))
+        host.own(member.keep_contact(gateway.address[1]))
+        host.own(member.run_engine(host.processes, folder, port))
+        await host.until_stopped()
+        await member.leave(config.grace_s)
+        await gateway.stop()
+
+
+async def _keep_fresh(credentials: Credentials, shared: links.Links) -> None:
+    while True:
+        await asyncio.sleep(_REFRESH_S)
+        credentials.refresh()
+        with contextlib.suppress(LocalError):  # whatever needs the link reports it
+            shared.restore()
 
 
 async def _feed_watchdog(manager: ServiceManager, gateway: RunningGateway) -> None:

@@ -23,13 +23,16 @@ if TYPE_CHECKING:
 @options.socket
 @options.json
 def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> None:
-    """List the version that each host has committed and serves."""
+    """List the version that each host has committed and serves.
+
+    An engine on several nodes is one line, that of its first node. With --json, the others are listed as workers.
+    """
     status = client_of(home, socket).fleet(stream)
     if as_json:
         console.print_json(status)
     else:
         headers = ("HOST", "NODE", "SITE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
-        console.print_columns(headers, [_row(host) for host in status.hosts])
+        console.print_columns(headers, [_row(host) for host in status.hosts if host.role != "worker"])
 
 
 def _row(host: FleetHost) -> list[str]:

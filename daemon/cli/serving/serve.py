@@ -19,7 +19,9 @@ from .gateway import gateway, section_of
 
 if TYPE_CHECKING:
     from ...config.schema import Config
+    from ...gateway.server import GatewayConfig
     from ...serve.engine_command import EngineCommand
+    from ...serve.main import GroupSettings
 
 _JOIN_WAIT_S: Final = 120.0
 
@@ -92,6 +94,13 @@ _GATEWAY: Final = _borrowed(
     metavar="HOST:PORT",
     help="The gateway's address. 'patchswarm route' also reaches one on loopback, through the daemons.",
 )
+@click.option(
+    "--group-port",
+    default=7342,
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="If the engine has --nnodes above 1, the port at which its first node listens for the others.",
+)
 @options.home
 @options.socket
 @click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
@@ -107,6 +116,7 @@ def serve(
     start_timeout_s: float,
     max_starts: int,
     gateway_listen: str,
+    group_port: int,
     home: Home,
     socket: Path | None,
     as_json: bool,
@@ -115,8 +125,9 @@ def serve(
     """Run a whole rollout host: the daemon, an engine and its gateway.
 
     Joins unless the home has joined, starts the engine on the stream's current version, and restarts it when it dies or
-    needs a new config or tokenizer. Arguments after '--' go to the engine, whose output goes to standard output. The
-    options from --address to --model-size are those of 'join', and the rest are the gateway's.
+    needs a new config or tokenizer. Arguments after '--' go to the engine, whose output goes to standard output. For an
+    engine on several nodes, run this on each, with the engine's --nnodes and --node-rank. The options from --address to
+    --model-size are those of 'join', and the rest are the gateway's.
     """
     from ...config.schema import Config, Gateway
     from ...gateway.main import configured
@@ -137,7 +148,10 @@ def serve(
         # With an address of its own, the section describes another gateway, which runs inside the daemon.
         section = section_of(Gateway() if config.gateway.listen else config.gateway, given)
         if section.group:
-            raise BadInputError("serve runs an engine on one host", remedy=f"remove gateway.group from {home.config}")
+            raise BadInputError(
+                "serve finds the other nodes by the engine's --nnodes",
+                remedy=f"remove gateway.group from {home.config}",
+            )
         made = configured(section, daemon)
         made.check()
         return made
@@ -149,6 +163,14 @@ def serve(
     source = parse_base(base, command.program.parent) if base else None
     require_free(early.listen[0], early.listen[1], "--gateway-listen")
     require_free(HOST, engine_port, "--engine-port")
+    if (nodes := command.placement).count > 1:
+        if nodes.rank == 0:
+            require_free(nodes.listen_host, group_port, "--group-port")
+        if not (os.access(home.keys, os.R_OK) if home.is_initialised() else token):
+            raise HomeError(
+                f"{home.root}: the nodes of an engine need a home whose keys they can read",
+                remedy="give --join TOKEN, or run as the home's owner",
+            )
     logs.configure(config.log.level, "json" if as_json else config.log.format)
 
     if home.is_initialised():
@@ -180,11 +202,22 @@ def serve(
             ),
             bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
             as_json=as_json,
+            group=_group(home, config, settings, nodes.count, group_port) if nodes.count > 1 else None,
         )
     )
 
 
 serve.params += [*_JOIN, *_GATEWAY]
+
+
+def _group(home: Home, config: Config, gateway: GatewayConfig, count: int, port: int) -> GroupSettings:
+    from ...serve.main import GroupSettings
+    from ...serve.nodes.credentials import Credentials
+
+    equal = {"--stream": gateway.stream, "--engine": gateway.engine, "--nnodes": str(count)}
+    return GroupSettings(
+        port=port, credentials=Credentials(home), settings=equal | {"storage.rebuild": config.storage.rebuild}
+    )
 
 
 def _choose_rebuild(home: Home, slot_dir: Path | None, command: EngineCommand, update: str) -> str:

@@ -1,5 +1,7 @@
 """Lease a version on every host of a multi-host engine, which loads the same path on all of them.
 
+That is the slot's own path, or a link to it if the hosts have `Links`.
+
 The gateway at the engine's HTTP port is the leader. Each other host runs a gateway without an engine, which leases
 the version from its own daemon on request:
 
@@ -17,7 +19,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Annotated, Any, Final, Self, TypeVar
 
@@ -30,6 +34,7 @@ from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
 from ...runtime.threads import cancellable
 from ..errors import GroupNotReadyError, GroupRefusedError
+from .links import Links
 
 PATH: Final = "/patchswarm/holds"
 SLOTS_PATH: Final = "/patchswarm/slots"
@@ -77,6 +82,30 @@ class Held(msgspec.Struct, frozen=True):
     hold: str
     path: str
     manifest: str
+
+
+@dataclass(eq=False)
+class Member:
+    """Another host of the engine. Its `url` is "" until it is known."""
+
+    name: str
+    url: str
+    token: str = field(default="", repr=False)
+
+    @classmethod
+    def of(cls, member: Member | str, token: str = "") -> Member:
+        """Return the member at HOST:PORT, or the given one."""
+        return (
+            member if isinstance(member, Member) else cls(f"{member}, a host of the group,", f"http://{member}", token)
+        )
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """What each request to it carries."""
+        return {"Authorization": f"Bearer {self.token}"} if self.token else {}
+
+    async def until_committed(self, version: VersionInfo) -> None:
+        """Wait until it has a version or a later one, if it reports that. Raises GroupNotReadyError."""
 
 
 class _Leases:
@@ -132,18 +161,26 @@ class _Leases:
 class Group:
     """The leader's client for the other hosts. Without members, it takes only the local lease."""
 
-    def __init__(self, client: AsyncClient, members: Sequence[str] = (), token: str = "") -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        members: Sequence[Member | str] = (),
+        token: str = "",
+        *,
+        links: Links | None = None,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
         self._client = client
-        self._members = tuple(members)
-        self._token = token
+        self._members = tuple(Member.of(each, token) for each in members)
+        self._links, self._tls = links, tls
         self.on_voided: Callable[[str, int], None] = lambda _stream, _version: None
         """Called with the stream and version of a lease that was taken for good, but had been voided."""
         self._leases = _Leases(client, lambda stream, version: self.on_voided(stream, version))  # noqa: PLW0108
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        headers = {"Authorization": f"Bearer {self._token}"}
-        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout())  # each call has its own
+        connector = aiohttp.TCPConnector(ssl=self._tls or True, limit=0)  # each hold keeps a connection
+        self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout())  # each call has one
         return self
 
     async def __aexit__(
@@ -178,13 +215,20 @@ class Group:
             else:
                 await take_here()
                 await _all(remote.take() for remote in remotes)
+            if self._links:
+                self._links.put_version(version.manifest, leases[0].path)
             for remote in remotes:
-                remote.require(str(leases[0].path))
+                remote.require(self.path_of(leases[0]))
             yield leases[0]
 
     def path_of(self, lease: AsyncLease) -> str:
         """Return the path under which the engine finds a version that `holding` holds, on all of its hosts."""
-        return str(lease.path)
+        return str(self._links.version(lease.info.manifest) if self._links else lease.path)
+
+    async def until_committed(self, version: VersionInfo) -> None:
+        """Wait for hosts that are still fetching a version. Raises GroupNotReadyError."""
+        for member in self._members:
+            await member.until_committed(version)
 
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
@@ -195,9 +239,9 @@ class Group:
         """Return the doubts about a stream on each other host that answers now."""
         found = {}
 
-        async def ask(member: str) -> None:
+        async def ask(member: Member) -> None:
             with contextlib.suppress(GroupNotReadyError):  # its doubts are kept, and it is asked again
-                found[member] = await self._ask(member, SlotQuery(stream), ANSWER_S)
+                found[member.name] = await self._ask(member, SlotQuery(stream), ANSWER_S)
 
         await _all(map(ask, self._members))
         return found
@@ -207,7 +251,7 @@ class Group:
         """Whether the engine has other hosts."""
         return bool(self._members)
 
-    async def _ask(self, member: str, query: SlotQuery, timeout_s: float) -> list[Doubt]:
+    async def _ask(self, member: Member, query: SlotQuery, timeout_s: float) -> list[Doubt]:
         refusal = "cannot check its slots"
         return await _call(self._open_session, member, "POST", SLOTS_PATH, query, timeout_s, list[Doubt], refusal) or []
 
@@ -242,9 +286,9 @@ class RemoteHold:
     If `path` is empty, the caller checks the hold's path with `require`.
     """
 
-    def __init__(self, session: aiohttp.ClientSession, member: str, version: VersionInfo, path: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, member: Member | str, version: VersionInfo, path: str) -> None:
         self._session = session
-        self._member = member
+        self._member = Member.of(member)
         self._version = version
         self._path = path
         self._held: Held | None = None
@@ -278,7 +322,7 @@ class RemoteHold:
         assert self._held is not None
         if self._held.path != path or self._held.manifest != self._version.manifest:
             raise GroupNotReadyError(
-                f"{self._member} holds version {self._version.version} at {self._held.path}, this host at {path}; "
+                f"{self._member.name} holds version {self._version.version} at {self._held.path}, this host at {path}; "
                 "give all hosts of a group the same storage.slot_dir"
             )
 
@@ -301,10 +345,10 @@ class RemoteHold:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _attach(self, held: Held) -> None:
-        url = f"http://{self._member}{PATH}/{held.hold}/attach"
+        url = f"{self._member.url}{PATH}/{held.hold}/attach"
         while True:
             with contextlib.suppress(aiohttp.ClientError, OSError):
-                async with self._session.post(url):
+                async with self._session.post(url, headers=self._member.headers):
                     return  # the hold has ended, or the member is of an earlier release
             await asyncio.sleep(REATTACH_S)
 
@@ -329,7 +373,7 @@ class RemoteHold:
 
 async def _call(
     session: aiohttp.ClientSession,
-    member: str,
+    member: Member,
     method: str,
     path: str,
     body: msgspec.Struct | None,
@@ -338,30 +382,35 @@ async def _call(
     refusal: str,
 ) -> T | None:
     """Return a member's answer, or None if its release has no route SLOTS_PATH. Raises GroupNotReadyError."""
-    what = f"{member}, a host of the group"
+    what, url = member.name, member.url + path
+    if not member.url:
+        raise GroupNotReadyError(f"{what} has not joined")
     data = None if body is None else msgspec.json.encode(body)
     try:
-        async with asyncio.timeout(timeout_s), session.request(method, f"http://{member}{path}", data=data) as response:
+        async with (
+            asyncio.timeout(timeout_s),
+            session.request(method, url, data=data, headers=member.headers) as response,
+        ):
             answer = await response.content.read(65536)
             if response.status == 404 and path == SLOTS_PATH:
                 return None
             if response.status >= 300:
                 said = " ".join(answer.decode(errors="replace").split())[:300]
-                raise GroupRefusedError(f"{what}, {refusal}: {said or response.status}")
+                raise GroupRefusedError(f"{what} {refusal}: {said or response.status}")
             return msgspec.json.decode(answer, type=kind)
     except TimeoutError:
-        raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None
+        raise GroupNotReadyError(f"{what} did not answer within {timeout_s:g} s") from None
     except (aiohttp.ClientError, OSError) as error:
-        raise GroupNotReadyError(f"{what}, is unreachable ({error})") from None
+        raise GroupNotReadyError(f"{what} is unreachable ({error})") from None
     except msgspec.DecodeError as error:
-        raise GroupNotReadyError(f"{what}, sent an invalid response ({error})") from None
+        raise GroupNotReadyError(f"{what} sent an invalid response ({error})") from None
 
 
 class HoldBook:
     """The holds that this host keeps for the leader of its group. A hold that is not renewed in time ends."""
 
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, client: AsyncClient, links: Links | None = None) -> None:
+        self._client, self._links = client, links
         self._leases = _Leases(client)
         self._emptied = asyncio.Event()
         self._detached: set[str] = set()
@@ -380,7 +429,8 @@ class HoldBook:
                     f"version {ask.version} of {ask.stream!r} is {lease.info.manifest} on this host",
                     remedy="wait until the hosts of the group follow the same head again",
                 )
-            held = Held(lease.info.lease, str(lease.path), lease.info.manifest)
+            path = self._links.put_version(ask.manifest, lease.path) if self._links else lease.path
+            held = Held(lease.info.lease, str(path), lease.info.manifest)
             stack.callback(self._end_detached, held.hold, lease)
             self._holds[held.hold], self._held[held.hold] = stack.pop_all(), held
         self._until(held.hold, ask.ttl_s)

@@ -176,7 +176,7 @@ async def test_an_engine_that_can_never_start_ends_the_command(head, root, besid
         (["--", "Qwen/Qwen3-8B"], "not an option"),
         (["--", "--admin-api-key", "k"], "serve generates this key"),
         (["--", "--load-format", "dummy"], "must load the version's own files"),
-        (["--", "--nnodes", "2"], "one host"),
+        (["--", "--nnodes", "2"], "--master-addr HOST"),
         (["--", "-ep", "--enable_eplb"], "--enable-eplb moves experts"),
         (["--", "--enable-elastic"], "--enable-elastic-ep moves experts"),
         (["--", "--elastic-ep-backend=nixl"], "--elastic-ep-backend moves experts"),

@@ -1,4 +1,4 @@
-"""Start and stop the engine's processes on its other nodes, together with the first node's own."""
+"""Define what the engine's supervisor needs of the other nodes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
-from ..client.aio_client import AsyncLease
-from .processes import Process
+from ...client.aio_client import AsyncLease
+from ..processes import Process
+
+FOLDER: Final = "model"
+"""The name of the link to a node's start folder."""
 
 
 @dataclass(frozen=True)
@@ -25,7 +29,7 @@ class NodeEnd:
 
 
 class OtherNodes:
-    """What the engine's supervisor needs of the other nodes. This class is an engine that has none."""
+    """The other nodes of an engine that has none. `Leader` has the real ones."""
 
     count = 0
 
@@ -33,7 +37,7 @@ class OtherNodes:
         self,
         current: Callable[[contextlib.AsyncExitStack], Awaitable[AsyncLease]],
         holds: contextlib.AsyncExitStack,
-        tell: Callable[[str], None],
+        tell: Callable[[str, bool], None],
     ) -> AsyncLease:
         """Lease one version on all nodes into `holds`, however long that takes. `current` leases it on this one."""
         del tell
@@ -54,3 +58,7 @@ class OtherNodes:
         """Wait until another node's process has ended, or that node is lost."""
         never: asyncio.Future[NodeEnd] = asyncio.get_running_loop().create_future()
         return await never
+
+    async def suspect(self) -> NodeEnd | None:
+        """Return the end of another node, if that explains why this node's process has just failed."""
+        return None

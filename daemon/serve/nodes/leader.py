@@ -1,0 +1,275 @@
+"""Lead an engine's other nodes: admit them, and start and stop their processes together with this node's own.
+
+Invariant: all processes of one start read one version, which is held on every node until the engine has loaded it. The
+next start begins only when no node in contact runs a process of the last one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+from aiohttp import web
+
+from ...client.aio_client import AsyncClient, AsyncLease
+from ...client.errors import LocalError
+from ...client.schemas import VersionInfo
+from ...config.units import format_address, format_duration
+from ...gateway.errors import GroupNotReadyError
+from ...gateway.server import listening
+from ...gateway.update.group_lease import Member
+from ...gateway.update.links import Links
+from ...gateway.update.updater import Updater
+from ...gateway.version_policy import Order as Version
+from ..processes import Process, describe_exit
+from .credentials import Credentials, node_of
+from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
+from .others import FOLDER, NodeEnd, OtherNodes
+from .placement import Placement
+
+_log: Final = structlog.get_logger(__name__)
+
+_QUIET_S: Final = 6 * REPORT_S
+"""A member that has not reported for this long may be gone."""
+_BEHIND_S: Final = 5.0
+"""How long a member may lack a version that this node has, before it is named."""
+_STOP_S: Final = 20.0
+_POLL_S: Final = 0.1
+_RETRY_S: Final = 1.0
+_BODY_BYTES: Final = 16384
+
+
+class Seat(Member):
+    """One rank above 0, and the member that has it."""
+
+    def __init__(self, rank: int) -> None:
+        super().__init__(f"node {rank}", url="")
+        self.rank = rank
+        self.report: Report | None = None
+        self.refusal = ""
+        """Why the last claim to the empty seat was refused."""
+        self.node = ""
+        self._heard_s = 0.0
+        self._news = asyncio.Event()
+
+    @property
+    def silent_s(self) -> float:
+        """Seconds since its last report."""
+        return time.monotonic() - self._heard_s
+
+    def hear(self, node: str, report: Report, url: str) -> None:
+        """Record a report that was accepted."""
+        self.name, self.url, self.token = f"node {self.rank} ({report.host})", url, report.token
+        if self.report is None or self.report.life != report.life:
+            _log.info("node joined", rank=self.rank, host=report.host, node=node[:10])
+        self.node, self.report, self.refusal, self._heard_s = node, report, "", time.monotonic()
+        self._news.set()
+
+    def is_open_to(self, node: str, report: Report) -> bool:
+        """Return whether a claim may have the seat. No other node can push out one that is in contact."""
+        if self.report is None or (node, report.life) == (self.node, self.report.life):
+            return True
+        return self.silent_s > (_QUIET_S if node == self.node or self.report.leaving else SILENT_S)
+
+    def lacks(self, version: Version | None) -> bool:
+        """Return whether the member has not committed a version or a later one."""
+        has = self.report.version if self.report else None
+        return version is not None and (has is None or has < version)
+
+    @property
+    def absence(self) -> str:
+        """Why nothing can start on the member, or ""."""
+        if self.report is None or self.silent_s > _QUIET_S:
+            gone = self.report and ("has left" if self.report.leaving else "does not answer")
+            return f"{self.name} {self.refusal or gone or 'has not joined'}"
+        return f"{self.name} is stopping" if self.report.leaving or self.report.running else ""
+
+    async def until_committed(self, version: VersionInfo) -> None:
+        """Wait for as long as the member is in contact. Raises GroupNotReadyError."""
+        while self.lacks((version.epoch, version.version)):
+            self._news.clear()
+            try:
+                await asyncio.wait_for(self._news.wait(), _QUIET_S)
+            except TimeoutError:
+                raise GroupNotReadyError(f"{self.name} does not answer") from None
+
+
+class Leader(OtherNodes):
+    """The first node's side. Give `seats` to the gateway, and then enter `leading`."""
+
+    def __init__(
+        self,
+        placement: Placement,
+        settings: Mapping[str, str],
+        credentials: Credentials,
+        links: Links,
+        client: AsyncClient,
+        grace_s: float,
+    ) -> None:
+        self.count = placement.count - 1
+        self.seats = tuple(Seat(rank) for rank in range(1, placement.count))
+        self._placement, self._settings, self._credentials = placement, settings, credentials
+        self._links, self._client, self._grace_s = links, client, grace_s
+        self._order = Order()
+        self._lives: dict[int, str] = {}
+        """The members on which the version for the current start is held."""
+        self._updater: Updater
+
+    @contextlib.asynccontextmanager
+    async def leading(self, port: int, updater: Updater) -> AsyncIterator[None]:
+        """Take the members' reports on a port. Raises InUseError."""
+        self._updater, note = updater, updater.serving.note
+        updater.serving.note = lambda: self._laggard() or note()
+        app = web.Application(client_max_size=_BODY_BYTES)
+        app.router.add_post(PATH, self._answer)
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=REPORT_S)
+        with listening(self._placement.listen_host, port) as listener:
+            await runner.setup()
+            try:
+                await web.SockSite(runner, listener, ssl_context=self._credentials.server).start()
+                yield
+            finally:
+                await runner.cleanup()
+
+    async def _answer(self, request: web.Request) -> web.Response:
+        node = node_of(request.get_extra_info("ssl_object"))
+        answer: Order | Refusal
+        if not await self._credentials.is_member(node, self._client):
+            answer = Refusal("its daemon does not know this node yet, or this node was revoked")
+        else:
+            try:
+                report = msgspec.json.decode(await request.read(), type=Report)
+            except msgspec.DecodeError as error:
+                answer = Refusal(f"it cannot read this node's report: {error}"[:MAX_TEXT], final=True)
+            else:
+                answer = self._admit(node, report, (request.remote or "").removeprefix("::ffff:"))
+        return web.Response(status=200 if isinstance(answer, Order) else 409, body=msgspec.json.encode(answer))
+
+    def _admit(self, node: str, report: Report, address: str) -> Order | Refusal:
+        seat = next((each for each in self.seats if each.rank == report.rank), None)
+        for name, own in self._settings.items():
+            if (theirs := report.settings.get(name, own)) != own:
+                reason = f"has {name} {theirs}, but node 0 has {own}"
+                if seat is not None:
+                    seat.refusal = reason
+                return Refusal(f"node {report.rank} {reason}"[:MAX_TEXT], final=True)
+        if seat is None:
+            return Refusal(f"the engine has no other node of rank {report.rank}", final=True)
+        if not seat.is_open_to(node, report):
+            return Refusal(f"{seat.name} has this --node-rank")
+        seat.hear(node, report, f"https://{format_address(address, report.port)}")
+        return self._order if self._lives.get(seat.rank) == report.life else Order()
+
+    def _laggard(self) -> str:
+        """Name a member that keeps the running engine from this node's newest version."""
+        model = self._updater.serving.model
+        for seat in self.seats if self._order.start else ():
+            if seat.silent_s > _QUIET_S:
+                return f"{seat.name} does not answer"
+            if seat.report and seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
+                return f"{seat.name} is behind" + (seat.report.state and f": {seat.report.state}")
+        return ""
+
+    async def lease(
+        self,
+        current: Callable[[contextlib.AsyncExitStack], Awaitable[AsyncLease]],
+        holds: contextlib.AsyncExitStack,
+        tell: Callable[[str, bool], None],
+    ) -> AsyncLease:
+        """Wait for all members, and hold this node's current version on each of them."""
+        while True:
+            if absences := [seat.absence for seat in self.seats if seat.absence]:
+                more = f", and {len(absences) - 1} more are missing" if len(absences) > 1 else ""
+                tell(f"waiting for the other nodes: {absences[0]}{more}", False)
+                await asyncio.sleep(_POLL_S)
+                continue
+            if empty := next((seat for seat in self.seats if seat.report and seat.report.version is None), None):
+                assert empty.report is not None
+                tell(f"{empty.name}: {empty.report.state or 'starting'}", True)  # a lease now would be old by then
+                await asyncio.sleep(_POLL_S)
+                continue
+            self._lives = {seat.rank: seat.report.life for seat in self.seats if seat.report}
+            try:
+                async with contextlib.AsyncExitStack() as own:
+                    version = msgspec.convert((await current(own)).info, VersionInfo, from_attributes=True)
+                    await self._await_members(version, tell)
+                    return await holds.enter_async_context(self._holding(version))
+            except (LocalError, GroupNotReadyError) as error:
+                tell(f"waiting for the other nodes: {error.args[0]}", False)
+                await asyncio.sleep(_RETRY_S)
+
+    async def _await_members(self, version: VersionInfo, tell: Callable[[str, bool], None]) -> None:
+        for seat in self.seats:
+            if seat.lacks((version.epoch, version.version)):
+                tell(f"waiting for {seat.name} to fetch version {version.version}", False)
+                await seat.until_committed(version)
+
+    @contextlib.asynccontextmanager
+    async def _holding(self, version: VersionInfo) -> AsyncIterator[AsyncLease]:
+        """To the supervisor, a hold that is lost on another node is a lost lease like its own."""
+        try:
+            async with self._updater.context.group.holding(version) as lease:
+                yield lease
+        except GroupNotReadyError as error:
+            raise LocalError(error.args[0], remedy=error.remedy) from None
+
+    def folder(self, own: Path) -> Path:
+        """Link the start folder."""
+        return self._links.put(FOLDER, own)
+
+    @contextlib.asynccontextmanager
+    async def beside(self, own: AbstractAsyncContextManager[Process], lease: AsyncLease) -> AsyncIterator[Process]:
+        """Order the members to start, and at the end to stop. All nodes stop at the same time."""
+        try:
+            async with own as process:
+                self._order = Order(start=uuid.uuid4().hex, version=lease.version, manifest=lease.info.manifest)
+                try:
+                    yield process
+                finally:
+                    self._order = Order()
+        finally:
+            until_s = time.monotonic() + _STOP_S
+            while time.monotonic() < until_s and any(  # noqa: ASYNC110 -- silence has no event
+                seat.report and seat.report.running and seat.silent_s < _QUIET_S for seat in self.seats
+            ):
+                await asyncio.sleep(_POLL_S)
+
+    async def ended(self) -> NodeEnd:
+        """Wait for the end of a member's part. If it leaves in order, running requests get their grace period first."""
+        while not (end := next(filter(None, map(self._end_of, self.seats)), None)):  # noqa: ASYNC110 -- as above
+            await asyncio.sleep(_POLL_S)
+        if any(seat.report and seat.report.leaving and seat.report.running for seat in self.seats):
+            gate, until_s = self._updater.context.gate, time.monotonic() + self._grace_s
+            self._updater.serving.take_down(end.why)
+            while gate.active and time.monotonic() < until_s:  # noqa: ASYNC110 -- the gate has no event for it
+                await asyncio.sleep(_POLL_S)
+        return end
+
+    async def suspect(self) -> NodeEnd | None:
+        """Wait for one more report from each member, and return the end of one that has gone."""
+        began_s = time.monotonic()
+        while waiting := [seat for seat in self.seats if seat.silent_s > time.monotonic() - began_s - REPORT_S]:
+            if time.monotonic() - began_s > _QUIET_S:
+                return NodeEnd(f"{waiting[0].name} does not answer")
+            await asyncio.sleep(_POLL_S)
+        return next(filter(None, map(self._end_of, self.seats)), None)
+
+    def _end_of(self, seat: Seat) -> NodeEnd | None:
+        report = seat.report
+        if report is None or report.life != self._lives.get(seat.rank):
+            return NodeEnd(f"{seat.name} has restarted")
+        if report.leaving:
+            return NodeEnd(f"{seat.name} is stopping")
+        if report.start == self._order.start and report.code is not None:
+            return NodeEnd(f"on {seat.name}, it {describe_exit(report.code)}", report.code, report.cause)
+        if seat.silent_s > SILENT_S:
+            return NodeEnd(f"{seat.name} has not answered for {format_duration(SILENT_S)}")
+        return None

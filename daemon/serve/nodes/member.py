@@ -1,0 +1,235 @@
+"""Run this node's part of an engine as its leader orders, and report on it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import socket
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import msgspec
+import structlog
+from aiohttp import web
+from aiohttp.connector import Connection
+
+from ...client.aio_client import AsyncClient
+from ...client.errors import LocalError
+from ...config.units import format_address
+from ...errors import BadInputError, DaemonError, reason
+from ...gateway.access import Access
+from ...gateway.server import GatewayConfig, listening
+from ...gateway.update.links import Links
+from ...runtime.threads import finish
+from .. import model_folder
+from ..engine import STOP_S
+from ..engine_command import EngineCommand
+from ..processes import Processes, describe_exit
+from ..weights import _describe as describe
+from .credentials import Credentials, node_of
+from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
+from .others import FOLDER
+
+_log: Final = structlog.get_logger(__name__)
+
+_ANSWER_S: Final = 10.0
+_ANSWER_BYTES: Final = 16384
+_DRAINED_S: Final = 3.0
+"""How much longer than the grace period the leader gets to order the stop."""
+
+
+class _Response(aiohttp.ClientResponse):
+    """Keeps the other side's node ID, because a short response gives its connection back at once."""
+
+    node = ""
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        if connection.transport is not None:
+            self.node = node_of(connection.transport.get_extra_info("ssl_object"))
+        return await super().start(connection)
+
+
+class MemberNode:
+    """A node with a rank above 0. It needs a gateway with the settings from `gateway`, for the leader's holds."""
+
+    def __init__(
+        self,
+        command: EngineCommand,
+        settings: Mapping[str, str],
+        credentials: Credentials,
+        links: Links,
+        client: AsyncClient,
+        group_port: int,
+        report: Callable[[str], None],
+    ) -> None:
+        self._command, self._credentials, self._links, self._client = command, credentials, links, client
+        self._leader, self._report = format_address(command.placement.leader, group_port), report
+        self._state = Report(
+            rank=command.placement.rank,
+            life=uuid.uuid4().hex,
+            host=socket.gethostname().encode("ascii", "replace").decode(),
+            settings=dict(settings),
+            port=1,
+            token=secrets.token_hex(32),
+        )
+        self._order = Order()
+        self._problem = f"waiting for node 0 at {self._leader}"
+        """Why this node is not in contact with the leader, or ""."""
+        self._told = ""
+        self._ordered, self._changed, self._idle = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    def gateway(self, given: GatewayConfig) -> GatewayConfig:
+        """Return the settings of the gateway that holds versions for the leader."""
+        return GatewayConfig(
+            engine="none",
+            listen=(self._command.placement.listen_host, 0),
+            socket=given.socket,
+            token=self._state.token,
+            access=Access(tls=self._credentials.server),
+            links=self._links,
+            early=given.early,
+            grace_s=0.0,
+        )
+
+    @contextlib.asynccontextmanager
+    async def answering(self, given: GatewayConfig) -> AsyncIterator[None]:
+        """Answer GET /health at the gateway's address, so that all nodes can have the same probes."""
+
+        async def health(_request: web.Request) -> web.Response:
+            reasons = ["this node is stopping"] if self._state.leaving else [self._problem] if self._problem else []
+            return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
+
+        async def elsewhere(_request: web.Request) -> web.Response:
+            message = f"this is node {self._state.rank} of an engine; send requests to the gateway on node 0"
+            return web.json_response({"error": {"message": message}}, status=421)
+
+        app = web.Application()
+        app.router.add_get("/health", health)
+        app.router.add_route("*", "/{path:.*}", elsewhere)
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=REPORT_S)
+        with listening(*given.listen) as listener:
+            await runner.setup()
+            try:
+                await web.SockSite(runner, listener, ssl_context=given.access.tls).start()
+                yield
+            finally:
+                await runner.cleanup()
+
+    async def watch_daemon(self, stream: str) -> None:
+        """Keep the report's version up to date until cancelled."""
+        while True:
+            try:
+                status = await self._client.status(stream)
+                have = (status.current.epoch, status.current.version) if status.current else None
+                is_current = status.head is not None and have == (status.head.epoch, status.head.version)
+                if have != self._state.version:
+                    self._changed.set()
+                self._update(version=have, state="" if is_current else describe(status)[:MAX_TEXT])
+                await self._client.wait(stream, have[1] + 1 if have else 0, 1.0, epoch=have[0] if have else None)
+            except LocalError as error:
+                self._update(state=error.args[0][:MAX_TEXT])
+                await asyncio.sleep(REPORT_S)
+
+    async def keep_contact(self, port: int) -> None:
+        """Report and take orders until cancelled. `port` is the gateway's. Raises BadInputError if refused for good."""
+        self._update(port=port)
+        connector = aiohttp.TCPConnector(ssl=self._credentials.client, use_dns_cache=False)
+        timeout, heard_s = aiohttp.ClientTimeout(_ANSWER_S), time.monotonic()
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout, response_class=_Response) as session:
+            while True:
+                self._changed.clear()
+                answer = await self._ask(session)
+                if isinstance(answer, Order):
+                    self._problem, heard_s = "", time.monotonic()
+                    self._obey(answer)
+                elif answer.final:
+                    raise BadInputError(answer.reason, remedy="give every node the same settings")
+                else:
+                    self._problem = f"waiting for node 0 at {self._leader}: {answer.reason}"
+                    if time.monotonic() - heard_s > SILENT_S:
+                        self._obey(Order())
+                running = f"running {self._command.kind} as node {self._state.rank}"
+                self._tell(
+                    self._problem or (running if self._state.running else "waiting for node 0 to start the engine")
+                )
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._changed.wait(), REPORT_S)
+
+    async def _ask(self, session: aiohttp.ClientSession) -> Order | Refusal:
+        try:
+            async with session.post(f"https://{self._leader}{PATH}", data=msgspec.json.encode(self._state)) as response:
+                assert isinstance(response, _Response)
+                if not await self._credentials.is_member(response.node, self._client):
+                    return Refusal("this node's daemon does not know that node yet, or it was revoked")
+                if (response.content_length or _ANSWER_BYTES) >= _ANSWER_BYTES:
+                    return Refusal("it is no node of an engine")
+                body = await response.read()
+                return msgspec.json.decode(body, type=Order if response.status == 200 else Refusal)
+        except aiohttp.ClientSSLError:
+            return Refusal("it has no valid certificate of this cluster")
+        except aiohttp.ClientConnectorError as error:
+            return Refusal(reason(error.os_error))
+        except (aiohttp.ClientError, OSError):
+            return Refusal("it does not answer")
+        except msgspec.DecodeError as error:
+            return Refusal(f"its answer cannot be read: {error}")
+
+    def _obey(self, order: Order) -> None:
+        if order != self._order:
+            self._order = order
+            self._ordered.set()
+
+    async def run_engine(self, processes: Processes, folder: Path, port: int) -> None:
+        """Run one process for each start that the leader orders, until cancelled."""
+        while True:
+            self._idle.set()
+            await self._ordered.wait()
+            self._ordered.clear()
+            order = self._order
+            if order.start in {"", self._state.start} or self._state.leaving:
+                continue
+            self._idle.clear()
+            self._update(start=order.start, running=True, code=None, cause="")
+            try:
+                code, cause = await self._run_once(order, processes, folder, port)
+            except (DaemonError, OSError) as error:
+                code, cause = 1, f"version {order.version} could not be copied to {folder}: {error}"
+            if code is not None:
+                _log.warning("the engine has ended on this node", reason=cause or f"it {describe_exit(code)}")
+            self._update(running=False, code=code, cause=cause[:MAX_TEXT])
+            self._changed.set()
+
+    async def _run_once(self, order: Order, processes: Processes, folder: Path, port: int) -> tuple[int | None, str]:
+        """Return the exit code and its cause, or None if the leader has ordered something else."""
+        slot = self._links.version(order.manifest).resolve(strict=True)
+        await finish(asyncio.to_thread(model_folder.fill, folder, slot))
+        _log.info(f"starting {self._command.kind} on version {order.version}")
+        line = self._command.line(self._links.put(FOLDER, folder), port)
+        async with processes.run(line, self._command.environment(), stop_s=STOP_S) as process:
+            while self._order == order:
+                if (code := await process.wait_for(REPORT_S / 2)) is not None:
+                    return code, ""
+        return None, ""
+
+    async def leave(self, grace_s: float) -> None:
+        """Have the leader drain the engine, and wait until this node's process has stopped."""
+        self._update(leaving=True)
+        self._changed.set()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._idle.wait(), grace_s + _DRAINED_S)
+        self._obey(Order())
+        await self._idle.wait()
+
+    def _update(self, **fields: object) -> None:
+        self._state = msgspec.structs.replace(self._state, **fields)
+
+    def _tell(self, text: str) -> None:
+        if text != self._told:
+            self._told = text
+            self._report(text)
+            _log.info(text)

@@ -1,0 +1,66 @@
+"""Define what a member and the leader tell each other.
+
+A member posts a `Report` about twice a second, and the leader answers with an `Order`. Both are whole states, so a lost
+message or a broken connection costs nothing. Unknown fields are ignored, for a rolling upgrade.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from ...gateway.version_policy import Order as Version
+
+PATH: Final = "/patchswarm/nodes"
+REPORT_S: Final = 0.5
+SILENT_S: Final = 60.0
+"""After this long without contact, each side gives the other up. A restart of a large engine costs far more."""
+MAX_TEXT: Final = 400
+
+_Word = Annotated[str, msgspec.Meta(max_length=256, pattern=r"^[ -~]*\Z")]
+_Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a member."""
+
+    rank: int
+    life: _Word
+    """Random ID of its `serve` process."""
+    host: _Word
+    settings: dict[_Word, _Word]
+    """What must be equal on all nodes, by the name under which the user sets it."""
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+    """Where it takes the leader's requests to hold a version."""
+    token: _Word
+    """The bearer token for those requests."""
+    version: Version | None = None
+    """The newest that is committed there."""
+    state: _Text = ""
+    """Why it does not have the latest version, or ""."""
+    start: _Word = ""
+    """The start whose process it runs, or last ran."""
+    running: bool = False
+    code: int | None = None
+    """The exit code of that process, if it has ended by itself."""
+    cause: _Text = ""
+    leaving: bool = False
+    """It was told to stop, and waits for the leader to drain the engine."""
+
+
+class Order(msgspec.Struct, frozen=True, kw_only=True):
+    """What a member should run."""
+
+    start: _Word = ""
+    """Random ID of one start of the engine, or "" for no engine."""
+    version: int = 0
+    manifest: _Word = ""
+    """The version to start on, which the leader holds on the member."""
+
+
+class Refusal(msgspec.Struct, frozen=True):
+    """Why a report is not accepted. If that is `final`, the member gives up."""
+
+    reason: _Text
+    final: bool = False

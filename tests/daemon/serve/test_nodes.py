@@ -1,0 +1,248 @@
+"""One engine on several nodes: real `serve` processes and daemons, with a stand-in for the engine."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import ssl
+
+import aiohttp
+import msgspec
+import pytest
+from click.testing import CliRunner
+from local_fleet import clean_environment, free_port
+from support import stand_in_engine
+from support.homes import make_head
+from support.serving import Serve, alive, descendants
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.errors import BadInputError, Exit, InUseError
+from patchswarm.daemon.gateway.update import links
+from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.serve.engine_command import EngineCommand
+from patchswarm.daemon.serve.nodes.messages import PATH, Report
+from patchswarm.daemon.serve.nodes.placement import Placement
+
+from .test_command import REQUEST, events, generated, publish
+
+
+@pytest.fixture
+def node(head, root):
+    """Start `serve` with a rank. Each name has a home of its own."""
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=8)
+    port, engines = free_port(), stand_in_engine.install(root / "env")
+
+    def start(rank, *more, name=None, engine=()):
+        line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", engines, "--home", root / (name or f"n{rank}")]
+        line += ["--join", token, "--site", "b", "--listen", "", "--group-port", port, *more, "--"]
+        line += ["--nnodes", "2", "--node-rank", rank, "--master-addr", "127.0.0.1", *engine]
+        return Serve(root, line, clean_environment() | {"HOME": str(root)})
+
+    start.port = port
+    yield start
+    with links.reserve(f"qwen-{port}", "127.0.0.1"):
+        pass  # removes what a killed process has left
+
+
+async def fleet(head):
+    line = ["fleet", "--stream", "qwen", "--home", str(head.home.root)]
+    return (await asyncio.to_thread(CliRunner().invoke, main, line)).output
+
+
+async def until_fleet(head, condition):
+    async with asyncio.timeout(60):
+        while not condition(table := await fleet(head)):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    return table
+
+
+def weights(serve):
+    return [event["weights"] for event in events(serve, "rank")]
+
+
+async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
+    hold = root / "hold"
+    await publish(head, root, 1)
+    async with node(0, engine=("--hold", hold)) as first:
+        await first.until(lambda: "node 1 has not joined" in first.log)
+        await until_fleet(head, lambda table: "node 1 has not joined" in table)
+        assert events(first, "started") == []
+        async with node(1) as second:
+            await first.serving(1)
+            await second.until(lambda: weights(second) == [1])
+            own, other = (events(each, "started")[0]["started"] for each in (first, second))
+            assert (own[2], "--headless" in own, "--headless" in other) == (other[2], False, True)
+            assert (await second.ask("/health"))[0] == 200
+            assert (await second.ask("/v1/completions", REQUEST))[0] == 421
+            await until_fleet(head, lambda table: len(table.splitlines()) == 3 and "current" in table)
+
+            await publish(head, root, 2)
+            await first.serving(2)
+            assert await generated(first) == (2, 2)
+            assert events(first, "reloaded")[0]["reloaded"].startswith(f"{links.SHARED}/patchswarm-qwen-")
+
+            before = first.keeper_of("--port")
+            os.kill(second.keeper_of("--port")[1], signal.SIGKILL)
+            await first.serving(2, starts=2)
+            await second.until(lambda: weights(second) == [1, 2])
+            assert alive(before) == []
+            assert "on node 1 (" in first.log
+
+            daemon = second.keeper_of("daemon")[1]
+            os.kill(daemon, signal.SIGSTOP)
+            await publish(head, root, 3)
+            await until_fleet(head, lambda table: "node 1 (" in table and "is behind" in table)
+            assert await generated(first) == (2, 2)
+            os.kill(daemon, signal.SIGCONT)
+            await first.serving(3, starts=2)
+
+            hold.touch()
+            running = asyncio.ensure_future(generated(first))
+            while not (await first.ask("/patchswarm/status"))[1]["active_requests"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            everything = descendants(second.process.pid)
+            second.process.terminate()
+            while (await first.ask("/health"))[0] == 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            assert alive(everything) == sorted(everything)
+            hold.unlink()
+            assert await running == (3, 3)
+            assert (await second.ended(), alive(everything)) == (0, [])
+
+        await first.until(lambda: "has left" in first.log)
+        async with node(1, name="spare") as spare:
+            await first.serving(3, starts=3)
+            await spare.until(lambda: weights(spare) == [3])
+            engine = spare.keeper_of("--port")
+            first.process.terminate()
+            assert await first.ended() == 0
+            assert alive(engine) == []
+            await spare.until(lambda: "waiting for node 0 at" in spare.log.splitlines()[-1])
+            assert (await spare.ask("/health"))[0] == 503
+
+
+@pytest.mark.extended
+async def test_either_node_may_be_killed_and_come_back(head, root, node):
+    await publish(head, root, 1)
+    async with contextlib.AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(node(rank)) for rank in (0, 1)]
+        await first.serving(1)
+        for rank, starts in (1, 2), (0, 1):
+            killed = second if rank else first
+            everything = descendants(killed.process.pid)
+            killed.process.kill()
+            await killed.until(lambda: not alive(everything), running=False)  # noqa: B023
+            back = await stack.enter_async_context(node(rank))
+            first, second = (first, back) if rank else (back, second)
+            await first.serving(1, starts=starts)
+        await second.until(lambda: weights(second) == [1, 1])
+        assert await generated(first) == (1, 1)
+
+
+@pytest.mark.extended
+async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, node):
+    await publish(head, root, 1)
+    async with node(0, "--rebuild", "each-step") as first:
+        async with node(1, "--rebuild", "on-demand", name="odd") as odd:
+            assert await odd.ended() == Exit.BAD_INPUT
+        for each in first, odd:
+            assert "has storage.rebuild on_demand, but node 0 has each_step" in each.log
+        async with node(1, "--rebuild", "each-step", engine=("--exit", "2")):
+            assert await first.ended() == Exit.ENGINE
+    assert "vllm cannot start: on node 1 (" in first.log
+
+
+@pytest.mark.extended
+async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head, root, node):
+    await publish(head, root, 1)
+    claim = Report(rank=1, life="x", host="h", settings={}, port=1, token="t", leaving=True)
+
+    async def post(context):
+        async with aiohttp.ClientSession() as session:
+            url = f"https://127.0.0.1:{node.port}{PATH}"
+            async with session.post(url, data=msgspec.json.encode(claim), ssl=context) as response:
+                return response.status, json.loads(await response.read())["reason"]
+
+    async with node(0) as first, node(1) as second:
+        await first.serving(1)
+        anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        foreign = make_head(root / "other").identity.client_tls()
+        for context in anonymous, foreign:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            with pytest.raises(aiohttp.ClientError):
+                await post(context)
+        status, reason = await post(head.identity.client_tls())
+        assert (status, reason.endswith("has this --node-rank")) == (409, True)
+        assert await generated(first) == (1, 1)
+        assert weights(second) == [1]
+
+        revoked = Identity.load(Home.at(root / "n1"))
+        line = ["revoke", revoked.node_id.hex(), "--home", str(head.home.root)]
+        result = await asyncio.to_thread(CliRunner().invoke, main, line)
+        assert result.exit_code == 0, result.output
+        await second.until(lambda: "this node was revoked" in second.log)
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "placement", "added"),
+    [
+        ("vllm", "-tp 8 --nnodes 1", Placement(), []),
+        ("vllm", "--nnodes 2 --master-addr a.b", Placement(2, 0, "a.b"), []),
+        (
+            "vllm",
+            "-n 4 -r 3 -dpa fd00::1 -asc 8",
+            Placement(4, 3, "fd00::1"),
+            ["--headless", "--api-server-count", "0"],
+        ),
+        ("vllm", "--nnodes=2 --node_rank=1 --master-a 10.0.0.1 --headless", Placement(2, 1, "10.0.0.1"), []),
+        ("vllm", "--config nodes.yaml --node-rank 1", Placement(2, 1, "10.0.0.1"), ["--headless"]),
+        ("sglang", "--nnodes 2 --node-rank 1 --dist-init-addr [fd00::1]:5000", Placement(2, 1, "fd00::1"), []),
+        ("sglang", "--nnodes 2 --nccl-init-addr tcp://a:5000", Placement(2, 0, "a"), []),
+    ],
+)
+def test_the_engines_own_options_place_a_node(root, monkeypatch, kind, arguments, placement, added):
+    monkeypatch.chdir(root)
+    (root / "nodes.yaml").write_text("nnodes: 2\nmaster-addr: '10.0.0.1'\nheadless: false\n")
+    given = ["--served-model-name", "m", *arguments.split()]
+    command = EngineCommand.of(kind, stand_in_engine.install(root), given, name="qwen", adapters=False)
+    assert (command.placement, list(command.arguments[len(given) :])) == (placement, added)
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "said"),
+    [
+        ("vllm", "--nnodes two", "--nnodes is 'two'"),
+        ("vllm", "--nnodes 2 --node-rank --master-addr a", "--node-rank is ''"),
+        ("vllm", "--nnodes 2 --node-rank 2 --master-addr a", "ranks start at 0"),
+        ("vllm", "--node-rank 1", "its --nnodes is 1"),
+        ("vllm", "--headless --data-parallel-start-rank 2", "give --nnodes and --node-rank"),
+        ("vllm", "--nnodes 2 --master-addr a --data-parallel-hybrid-lb", "one gateway updates all ranks"),
+        ("vllm", "--nnodes 2 --master-addr http://a", "is not an address"),
+        ("sglang", "--nnodes 2", "--dist-init-addr HOST:PORT"),
+    ],
+)
+def test_options_that_place_no_node_are_refused(root, kind, arguments, said):
+    with pytest.raises(BadInputError, match=said):
+        EngineCommand.of(kind, stand_in_engine.install(root), arguments.split(), name="qwen", adapters=False)
+
+
+def test_links_follow_the_slots_and_belong_to_one_engine(root, monkeypatch):
+    monkeypatch.setattr(links, "SHARED", root)
+    (root / "v1").mkdir()
+    with links.reserve("qwen", "a") as own:
+        old = own.put_version("1", root / "v1")
+        new = own.put_version("2", (root / "v1").rename(root / "v2"))
+        assert (old.is_symlink(), new.resolve()) == (False, root / "v2")
+        with links.reserve("qwen", "a"), pytest.raises(InUseError, match="another engine"), links.reserve("qwen", "b"):
+            pass
+        assert new.is_symlink()
+        new.unlink()
+        own.restore()
+        assert new.resolve() == root / "v2"
+    assert not own.root.exists()
+    own.root.symlink_to(root / "v2")
+    with pytest.raises(InUseError, match="not a private folder"), links.reserve("qwen", "a"):
+        pass
