@@ -39,6 +39,7 @@ from .fleet import (
     BarrierResult,
     Controllers,
     FleetStatus,
+    FleetTurns,
     Registration,
     RouterRegistration,
     Tunnels,
@@ -47,6 +48,7 @@ from .fleet import (
     fleet_call,
     register_call,
     router_call,
+    turns_call,
 )
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .reading import not_arrived, open_tensors
@@ -467,6 +469,10 @@ class AsyncClient:
     async def _register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Report what a router on this host reaches, or remove it with None. Needs the publish right."""
         return await self._connection.ask(router_call(name, router))
+
+    async def _turns(self, stream: str) -> FleetTurns:
+        """List the engines of a stream that take turns to restart."""
+        return await self._connection.ask(turns_call(stream))
 
     async def _controllers(self) -> Controllers:
         """List the nodes that may control generation."""

@@ -10,6 +10,7 @@ from urllib.parse import quote
 import msgspec
 
 from ...protocol.ids import StreamName
+from ...protocol.wire.manifest import Cause, EngineState, Phase, ShortId
 from ...protocol.wire.reports import MAX_REACHED
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
@@ -32,6 +33,8 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     """How the version was loaded: "delta", "full", "adapter", or "start" if the engine started on it."""
     reachable: bool | None = None
     """Whether `patchswarm route` can send it requests; null if no router runs for the stream."""
+    restarting: bool = False
+    """Whether `patchswarm serve` is starting the engine. The gateway then holds the requests that ask to wait."""
 
 
 class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,6 +92,34 @@ class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     method: Annotated[str, msgspec.Meta(max_length=16)] = ""
 
 
+class Turn(msgspec.Struct, frozen=True, kw_only=True):
+    """An engine that takes turns with the others of its stream to restart. A setup is a config and a tokenizer."""
+
+    stream: StreamName
+    id: ShortId
+    """Orders the engines that wait."""
+    phase: Phase
+    setup: ShortId
+    """The digest of the setup that it needs or, while it is "running", of the one that it has started with."""
+    failed: ShortId = ""
+    """That of the last setup with which it did not start."""
+    cause: Cause = ""
+
+    @property
+    def state(self) -> EngineState:
+        """The same, as in a node's record."""
+        return EngineState(**msgspec.structs.asdict(self))
+
+
+class FleetTurns(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of GET …/turns."""
+
+    nodes: dict[str, list[Turn]]
+    """The stream's engines, by the IDs of their online nodes."""
+    lag_s: float
+    """For how long a node may keep a change to itself. It grows with the fleet."""
+
+
 class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Body of PUT /v1/gateways/{name}. It expires unless it is sent again within `ttl_s`."""
 
@@ -106,6 +137,9 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """IP:PORT at which this host's daemon reaches it, for tunnels. By default that of a wildcard or loopback `url`."""
     guest_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     """Replaces that port for the tunnels of nodes that may not control generation; 0 for none."""
+    restarting: bool = False
+    """The engine is being started, and the gateway holds the requests that ask to wait."""
+    turn: Turn | None = None
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):
@@ -176,6 +210,11 @@ class Controllers(msgspec.Struct, frozen=True, kw_only=True):
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:
     """List the hosts of a stream."""
     return ApiCall("GET", stream_path(stream, "fleet"), FleetStatus)
+
+
+def turns_call(stream: str) -> ApiCall[FleetTurns]:
+    """List the engines of a stream that take turns to restart."""
+    return ApiCall("GET", stream_path(stream, "turns"), FleetTurns)
 
 
 def register_call(name: str, registration: Registration | None) -> ApiCall[dict[str, Any]]:

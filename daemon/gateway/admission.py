@@ -61,6 +61,9 @@ class Update:
     drain_s: float
     began_s: float = field(default_factory=time.monotonic)
     draining: bool = True
+    closed_s: float = 0.0
+    load_s: float = math.inf
+    """The load's time limit."""
 
     def waits_for(self, stream: str, constraint: Constraint) -> bool:
         """Return whether such a request must end before the weights change."""
@@ -86,6 +89,8 @@ class AdmissionGate:
         self._changed = asyncio.Event()
         self.update: Update | None = None
         self.stopping = False
+        self.restarting = False
+        """Whether the gate is blocked for a start of the engine, for which requests may wait. Opening it ends that."""
         self.unsalted = False
         """Whether the engine may have cached a prefix without a version key since the last flush."""
         self.wanted = asyncio.Event()
@@ -156,7 +161,11 @@ class AdmissionGate:
                 if self.stopping:
                     raise GatewayStoppingError("the gateway is stopping")
                 if self._blocked:
-                    raise EngineUnavailableError(self._blocked)
+                    left_s = arrived_s + self._blocked_limit_s(constraint, patience, attempts) - time.monotonic()
+                    if left_s <= 0:
+                        raise EngineUnavailableError(self._blocked, remedy="try again" if self.restarting else None)
+                    await self._wait(left_s)
+                    continue
                 if self._holds:
                     await self._wait(None)
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
@@ -171,11 +180,17 @@ class AdmissionGate:
                 elif update.breaks(stream, constraint):
                     limit_s = patience(constraint, Applied(*update.order, ""))
                 else:
-                    limit_s, is_held = _hold_limit_s(update, constraint, attempts), True
+                    limit_s, is_held = _hold_limit_s(update, constraint, attempts, arrived_s), True
                 left_s = arrived_s + limit_s - time.monotonic()
                 if left_s <= 0:
                     raise UpdatePendingError(self.delay) if is_held else TimeoutError
                 await self._wait(None if left_s == math.inf else left_s)
+
+    def _blocked_limit_s(self, constraint: Constraint, patience: Patience, attempts: int) -> float:
+        """Only a start is waited for. A request that names neither a version nor a time is better off elsewhere."""
+        if not self.restarting:
+            return 0.0
+        return (constraint.wait_s or 0.0) / attempts if constraint.is_empty else patience(constraint, None)
 
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
@@ -242,7 +257,7 @@ class AdmissionGate:
 
     @asynccontextmanager
     async def closed(
-        self, stream: str, order: Order, drain: Drain, *, drain_s: float, cut: GatewayError
+        self, stream: str, order: Order, drain: Drain, *, drain_s: float, cut: GatewayError, load_s: float = math.inf
     ) -> AsyncIterator[None]:
         """Wait for the requests that `drain` selects, then close the gate for an update of `stream` to `order`.
 
@@ -253,7 +268,7 @@ class AdmissionGate:
             update = await self._drain(Update(stream, order, drain, drain_s), cut)
             if self.unsalted:  # one that entered meanwhile may have made a flush necessary
                 update = await self._drain(Update(stream, order, Drain.ALL, drain_s), cut)
-            update.draining = False
+            update.draining, update.load_s, update.closed_s = False, load_s, time.monotonic()
             yield
         finally:
             self.update = None
@@ -306,16 +321,18 @@ class AdmissionGate:
     def block(self, why: str) -> None:
         """Refuse all requests with this reason, until called with ""."""
         self._blocked = why
+        self.restarting &= bool(why)
         self.changed()
 
 
-def _hold_limit_s(update: Update, constraint: Constraint, attempts: int) -> float:
+def _hold_limit_s(update: Update, constraint: Constraint, attempts: int, arrived_s: float) -> float:
     """Return how long an update may hold a request that both versions satisfy.
 
-    A router's attempts together outlast the drain, because every other gateway may be draining too.
+    A router's attempts together outlast the drain or the load, because every other gateway may be in one too.
     """
     if not update.draining:
-        return math.inf  # the load has its own limits
+        share_s = update.load_s / (attempts - 1) if attempts > 1 else math.inf
+        return max(0.0, update.closed_s - arrived_s) + share_s
     if constraint.wait_s is not None:
         return constraint.wait_s / attempts
     return update.drain_s / (attempts - 1) if attempts > 1 else math.inf

@@ -9,6 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from ...protocol.wire.manifest import Phase
 from .status import Status
 
 
@@ -24,6 +25,9 @@ class _StatusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         status, info = self._status, self._status.verification
         yield GaugeMetricFamily("patchswarm_gateway_ready", "1 if the gateway is ready", status.ready)
+        if status.turn:
+            text = "1 while the engine serves an old version until it may restart"
+            yield GaugeMetricFamily("patchswarm_gateway_restart_waiting", text, status.turn.phase is Phase.WAITING)
         if status.applied:
             yield GaugeMetricFamily(
                 "patchswarm_gateway_version", "Version that the engine serves", status.applied.version

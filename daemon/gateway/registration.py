@@ -42,18 +42,20 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
         problem=problem,
         refusals=refusals,
         worker=status.engine == "none",
+        restarting=status.restarting,
+        turn=status.turn,
     )
 
 
 async def _register(client: AsyncClient, name: str, current: Registration) -> None:
     """A daemon of an earlier release refuses the fields that it does not know, and names them."""
-    for field, unset in ("guest_port", 0), ("listen", ""):
+    for later in {"turn": None, "restarting": False}, {"guest_port": 0}, {"listen": ""}:
         try:
             return await client.register_gateway(name, current)
         except InvalidRequestError as error:
             if "unknown field" not in str(error):
                 raise
-            current = msgspec.structs.replace(current, **{field: unset})
+            current = msgspec.structs.replace(current, **later)
     return await client.register_gateway(name, current)
 
 

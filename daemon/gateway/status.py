@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final, Self
 
 import msgspec
 
+from ..client.fleet import Turn
 from .admission import AdmissionGate, Drain
 from .update.checks.verification import VerificationInfo
 from .update.follower import Follower
@@ -100,11 +102,20 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an update waits for that rebuild."""
     note: str = ""
     """What keeps the engine from its next version. It does not make the gateway unready."""
+    restarting: bool = False
+    """Whether `serve` is starting the engine. Requests then wait as long as they ask to."""
+    turn: Turn | None = None
 
     @property
     def faults(self) -> list[str]:
         """The reasons without `holding`, which a publish can cause on every gateway at once."""
         return [reason for reason in self.reasons if reason != self.holding]
+
+    def health(self, query: Mapping[str, str]) -> list[str]:
+        """Return the reasons that fail a health check. Its query names the states in which it accepts waiting."""
+        if self.restarting and query.get("restarting") == "ok":
+            return []
+        return self.faults if query.get("held") == "ok" else self.reasons
 
     @classmethod
     def of(
@@ -121,6 +132,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         if mover.switch.awaits_files and reasons:
             reasons.append("the files are being rebuilt")
         holding = _holding(gate)
+        if gate.update and mover.limits.loading_s > mover.limits.stall_s:
+            holding = f"new requests are held: {gate.delay}"
         reasons += filter(None, [holding, _STOPPING if gate.stopping else ""])
         return cls(
             ready=not reasons,
@@ -141,7 +154,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             holding=holding,
             files_reason=mover.switch.files_reason,
             awaits_files=mover.switch.awaits_files,
-            note=mover.serving.note(),
+            note=mover.serving.delay,
+            restarting=gate.restarting and not gate.stopping,
+            turn=mover.serving.turn(),
         )
 
     @classmethod

@@ -35,7 +35,7 @@ from ...protocol.swarm.effects import (
     Withdraw,
 )
 from ...protocol.wire.encryption import open_blob
-from ...protocol.wire.manifest import Head, Revocation, StreamRecord
+from ...protocol.wire.manifest import EngineState, Head, Revocation, StreamRecord
 from ...protocol.wire.messages import ObjectKind, Renew, Renewed
 from ...protocol.wire.signatures import object_digest
 from ...storage.catalog.database import Catalog
@@ -287,8 +287,22 @@ class SwarmDriver:
         In a large fleet, updates are delayed and batched.
         """
         self._record.set_head(head, slot)
+        self._announce_soon()
+
+    def set_engines(self, engines: tuple[EngineState, ...]) -> None:
+        """Advertise the state of this host's engines, within `record_lag_s`."""
+        if engines != self._record.engines:
+            self._record.engines = engines
+            self._announce_soon()
+
+    @property
+    def record_lag_s(self) -> float:
+        """The longest delay of a change that all nodes may make at once."""
+        return len(self.swarm.gossip.lively()) / NODES_PER_SECOND
+
+    def _announce_soon(self) -> None:
         if self._record_due is None:
-            wait_s = self.renewal.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
+            wait_s = self.renewal.said_s + self.record_lag_s - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._announce_record)
 
     def unfollow(self, stream: str) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import FUTURE_S
 from ...protocol.gossip.state import MAX_STREAMS
-from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, Head, NodeRecord
+from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, EngineState, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
@@ -57,6 +57,7 @@ class OwnRecord:
         self.follow: tuple[str, ...] = ("*",)
         self.seeding: tuple[str, ...] = ()
         self.routing: tuple[str, ...] = ()
+        self.engines: tuple[EngineState, ...] = ()
         granted = catalog.get(GRANTS) or b""
         self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
         self.membership = identity.membership
@@ -114,6 +115,7 @@ class OwnRecord:
             controllers=self.controllers,
             on_demand=self.on_demand,
             slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
+            engines=self.engines,
         )
         return sign(record, own.node_key)
 

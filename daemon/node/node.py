@@ -211,7 +211,7 @@ class Node:
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts
-        self._routing, self._gateway_problems = hosts.routing, hosts.problems
+        self._routing, self._gateway_problems, self._run_fleet = hosts.routing, hosts.problems, hosts.run
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
@@ -243,6 +243,7 @@ class Node:
             self._tasks.create_task(self._lifecycle.run())
             self._tasks.create_task(self._trainer.run())
             self._tasks.create_task(self._routing.run())
+            self._tasks.create_task(self._run_fleet())
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
             if self._mirroring is not None:

@@ -230,7 +230,7 @@ backend {BACKEND}
     option httpchk
     # Without this rule, 3.3 and later would also send Host as SNI.
     http-check connect default
-    http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name] {checked}
+    http-check send meth GET uri /health?held=ok&restarting=ok ver HTTP/1.1 hdr Host %[srv_name] {checked}
 {_KEEPALIVE}
     # A host could otherwise redirect the trainer's own client to a control call.
     http-response del-header Location

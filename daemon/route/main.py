@@ -97,7 +97,10 @@ class _Syncer:
     def _targets(self) -> dict[str, Target]:
         return {
             each.id: Target(
-                worker=worker, listed=each.listed and bool(each.working), serving=each.serving, node=each.node
+                worker=worker,
+                listed=each.listed and each.ready and bool(each.working),
+                serving=each.serving,
+                node=each.node,
             )
             for each in self._selector.gateways
             if (worker := each.worker)

@@ -85,6 +85,7 @@ class Gateway:
     url: str
     id: str
     ready: bool = False
+    restarting: bool = False
     serving: Order | None = None
     lag: int = 0
     direct: Worker | None = None
@@ -129,7 +130,10 @@ class WorkerSelector:
     """Turns fleet listings into worker lists.
 
     A gateway qualifies if it is ready and at most `max_lag` versions behind the freshest usable one, so a publish
-    never empties the list. `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
+    never empties the list. While none of those works, the ones whose engines are restarting qualify too, because they
+    hold the requests that ask to wait.
+
+    `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
     of the gateway that answers on a path, "" for any other server, or None if nothing answers.
     """
 
@@ -181,8 +185,9 @@ class WorkerSelector:
         usable = {key: each for key, each in self._gateways.items() if each.ready and admits(each.id, each.serving)}
         limit = min((each.lag for each in usable.values() if each.working), default=math.inf) + self._max_lag
         for key, gateway in self._gateways.items():
-            gateway.listed = key in usable and gateway.lag <= limit
-            gateway.was_listed |= gateway.listed
+            stands_in = limit == math.inf and gateway.restarting and admits(gateway.id, None)
+            gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
+            gateway.was_listed |= gateway.listed and gateway.ready
         return {worker for each in self._gateways.values() if each.listed for worker in each.paths}
 
     def unproven(self) -> set[Worker]:
@@ -216,7 +221,7 @@ class WorkerSelector:
                     gateway = Gateway(*key, name, direct_ok_s=now_s, any_ok_s=now_s)
                 gateway.lag = each.lag or 0
                 if host.node not in absent:
-                    gateway.ready, gateway.vanished_s = each.ready, -math.inf
+                    gateway.ready, gateway.restarting, gateway.vanished_s = each.ready, each.restarting, -math.inf
                     gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
                     self._gateways[key] = gateway
         members = {host.node for host in fleet.hosts}
@@ -248,7 +253,7 @@ class WorkerSelector:
         gateway.working &= set(gateway.paths)
 
     def _watch(self, gateway: Gateway, now_s: float) -> None:
-        if gateway.working or not gateway.listed:
+        if gateway.working or not (gateway.listed and gateway.ready):
             gateway.any_ok_s, gateway.was_warned_of = now_s, False
         elif now_s - gateway.any_ok_s > _WARN_S and not gateway.was_warned_of:
             gateway.was_warned_of = True

@@ -19,7 +19,17 @@ from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import Subject
 from ...protocol.wire.reports import Order, Role, StreamReport, gateway_id
 from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from ..client.fleet import BarrierResult, Controllers, FleetStatus, Registration, RouterRegistration, Tunnels, Until
+from ..client.fleet import (
+    BarrierResult,
+    Controllers,
+    FleetStatus,
+    FleetTurns,
+    Registration,
+    RouterRegistration,
+    Tunnels,
+    Turn,
+    Until,
+)
 from ..config.schema import Node
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
@@ -35,6 +45,7 @@ _FIRST_ROUND_S: Final = 2.0
 """How long the first query of a stream waits for all hosts to answer."""
 _POLL_S: Final = 0.2
 """Departures and node records cause no report, so a barrier also checks at this interval."""
+_EXPIRY_S: Final = 2.0
 
 
 class FleetService:
@@ -71,6 +82,12 @@ class FleetService:
 
     # -- this host ------------------------------------------------------------------------------------------
 
+    async def run(self) -> None:
+        """Take the engines whose registrations expire out of this node's record, until cancelled."""
+        while True:
+            await asyncio.sleep(_EXPIRY_S)
+            self._driver.set_engines(self._gateways.engines())
+
     def changed(self, stream: str) -> None:
         """Send a stream's new state to its observers."""
         self._tree.changed(stream, time.monotonic())
@@ -86,6 +103,7 @@ class FleetService:
         """Register a local gateway, or remove it with None. Raises InvalidRequestError."""
         for stream in self._gateways.put(name, registration):
             self.changed(stream)
+        self._driver.set_engines(self._gateways.engines())
         self.routing.wake()
 
     async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
@@ -196,6 +214,14 @@ class FleetService:
         raise BarrierTimeoutError(
             timeout_message(result, latest[1] if latest else None) + others, **msgspec.to_builtins(result)
         )
+
+    def turns(self, stream: str) -> FleetTurns:
+        """List a stream's engines from the node records. Every engine asks, which would be too many observers."""
+        nodes = {
+            node.hex(): [Turn(**msgspec.structs.asdict(each)) for each in record.engines if each.stream == stream]
+            for node, record in self._driver.swarm.presence.online().items()
+        }
+        return FleetTurns(nodes={node: each for node, each in nodes.items() if each}, lag_s=self._driver.record_lag_s)
 
     def owned(self) -> list[FleetStatus]:
         """List the hosts of the streams published here, without waiting.

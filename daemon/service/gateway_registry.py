@@ -8,7 +8,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Order
+import msgspec
+
+from ...protocol.wire.manifest import MAX_ENGINES, EngineState
+from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RESTART, GatewayReport, Order
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
 from ..config.units import parse_address
@@ -24,6 +27,7 @@ class _Gateway:
     refusals: dict[str, str]
     url: str
     local: LocalGateway | None
+    engine: EngineState | None
 
 
 class GatewayRegistry:
@@ -60,7 +64,7 @@ class GatewayRegistry:
             last, load_ms = before.get(stream), None
             if order and last and last.serving:  # a first load measures the engine's start, not an update
                 load_ms = last.load_ms if last.serving == order else self._since_commit_ms(stream, order)
-            method = served.method if served else ""
+            method = served.method if served else RESTART if registration.restarting else ""
             streams[stream] = GatewayReport(url, order, shortened(registration.problem), method, load_ms)
         self._gateways[name] = _Gateway(
             self._clock() + registration.ttl_s,
@@ -69,12 +73,19 @@ class GatewayRegistry:
             registration.refusals,
             url,
             _local(registration),
+            registration.turn.state if registration.turn else None,
         )
         return {*before, *streams}
 
     def of(self, stream: str) -> tuple[GatewayReport, ...]:
         """Return the gateways that follow a stream."""
         return tuple(each.streams[stream] for _, each in sorted(self._live().items()) if stream in each.streams)
+
+    def engines(self) -> tuple[EngineState, ...]:
+        """Return the engines that take turns. Only one of each stream keeps its cause, because every node gets them."""
+        engines = [each.engine for _, each in sorted(self._live().items()) if each.engine][:MAX_ENGINES]
+        telling = {each.stream: each for each in engines if each.cause}.values()
+        return tuple(each if each in telling else msgspec.structs.replace(each, cause="") for each in engines)
 
     def local(self) -> dict[str, LocalGateway]:
         """Return the gateways whose address on this host is known, by URL."""

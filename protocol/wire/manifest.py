@@ -6,7 +6,7 @@ that: they are encrypted blobs that a `BlobRef` names.
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Annotated, ClassVar, Final
 
 import msgspec
@@ -16,6 +16,8 @@ from ..ids import Attempt, ChunkSize, Counter, Digest, Key, MaybeDigest, Ordinal
 MAX_ROUTING: Final = 32
 MAX_CONTROLLERS: Final = 256
 MAX_LABEL: Final = 256
+MAX_ENGINES: Final = 32
+MAX_CAUSE: Final = 200
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
@@ -29,6 +31,8 @@ SERIAL_BITS: Final = 24
 Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
 Site = Annotated[str, msgspec.Meta(max_length=64)]
 Address = Annotated[str, msgspec.Meta(max_length=128)]
+ShortId = Annotated[str, msgspec.Meta(max_length=16)]
+Cause = Annotated[str, msgspec.Meta(max_length=MAX_CAUSE)]
 
 
 class StreamRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -100,6 +104,27 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     manifest: Digest
 
 
+class Phase(StrEnum):
+    """Where an engine is in a restart for a new setup."""
+
+    RUNNING = "running"  # it asks for no turn
+    WAITING = "waiting"
+    RESTARTING = "restarting"
+
+
+class EngineState(msgspec.Struct, frozen=True, array_like=True):
+    """An engine that takes turns with the others of its stream. A setup is the digest of a config and a tokenizer."""
+
+    stream: StreamName
+    id: ShortId
+    phase: Phase
+    setup: ShortId
+    """While RUNNING, the one that it has started with, if any. Otherwise the one that it needs."""
+    failed: ShortId = ""
+    """The last setup with which it did not start."""
+    cause: Cause = ""
+
+
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A node's description of itself, signed by its own key. Only that node raises `serial`.
 
@@ -138,6 +163,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The node rebuilds files on demand, so it needs patches with one band."""
     slot_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)] = ()
     """The versions in the node's slots, for the streams whose head is pending."""
+    engines: Annotated[tuple[EngineState, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
+    """The engines that `patchswarm serve` runs on the node."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

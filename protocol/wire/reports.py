@@ -17,6 +17,8 @@ MAX_TEXT: Final = 200
 MAX_REACHED: Final = 8192
 """Gateways per router."""
 REACHED_ID_BYTES: Final = 4
+RESTART: Final = "restart"
+"""The `method` of a gateway that serves nothing because its engine is being started."""
 
 Order = tuple[Counter, Counter]
 """(epoch, version)."""

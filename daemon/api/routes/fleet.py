@@ -14,7 +14,16 @@ from ...client.errors import (
     UnavailableError,
     UnknownStreamError,
 )
-from ...client.fleet import BarrierResult, Controllers, FleetStatus, Registration, RouterRegistration, Tunnels, Until
+from ...client.fleet import (
+    BarrierResult,
+    Controllers,
+    FleetStatus,
+    FleetTurns,
+    Registration,
+    RouterRegistration,
+    Tunnels,
+    Until,
+)
 from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -40,6 +49,10 @@ class FleetBackend(Protocol):
         self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
     ) -> BarrierResult:
         """Wait until a quorum has a version. Raises BarrierTimeoutError."""
+        ...
+
+    def turns(self, stream: str) -> FleetTurns:
+        """List the engines of a stream that take turns to restart."""
         ...
 
     def published(self, stream: str, version: tuple[int, int], duration_s: float) -> None:
@@ -95,6 +108,15 @@ class FleetEndpoints:
                 Nothing,
                 BarrierResult,
                 problems=(BarrierTimeoutError, InvalidRequestError),
+            ),
+            Endpoint(
+                "GET",
+                "/v1/streams/{stream}/turns",
+                "List the engines that take turns to restart",
+                self._turns,
+                Nothing,
+                Nothing,
+                FleetTurns,
             ),
             Endpoint(
                 "PUT",
@@ -177,6 +199,9 @@ class FleetEndpoints:
 
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
         return await self._node.hosts.status(call.stream)
+
+    async def _turns(self, call: Call[Nothing, Nothing]) -> FleetTurns:
+        return self._node.hosts.turns(call.stream)
 
     async def _barrier(self, call: Call[BarrierQuery, Nothing]) -> BarrierResult:
         try:

@@ -13,6 +13,7 @@ import msgspec
 
 from ...client.aio_client import AsyncClient
 from ...client.errors import LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
+from ...client.fleet import FleetTurns
 from ...client.schemas import NextDelta, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 from .doubt_tracker import DoubtTracker
@@ -188,6 +189,10 @@ class Follower:
         if self.current is not None and self.current < applied.order:
             await self._client.wait(self.target.stream, applied.version, timeout_s, epoch=applied.epoch)
             await self.look()
+
+    async def turns(self) -> FleetTurns:
+        """Return the stream's engines that take turns to restart. Raises LocalError."""
+        return await self._client._turns(self.target.stream)  # noqa: SLF001
 
     def waiting_s(self, applied: Applied | None) -> float:
         """Seconds for which this host has had something newer than is applied."""

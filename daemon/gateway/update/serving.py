@@ -16,6 +16,7 @@ from typing import Final
 
 import structlog
 
+from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
 from ..errors import EngineUnavailableError
@@ -41,6 +42,10 @@ class ServingState:
         """Why a supervisor keeps the engine out of service, or ""."""
         self.note: Callable[[], str] = lambda: ""
         """Says what keeps an engine that still serves from its next version, such as another of its nodes."""
+        self.waiting = ""
+        """Why an engine that still serves does not restart yet for a version that needs it, or ""."""
+        self.turn: Callable[[], Turn | None] = lambda: None
+        """Returns a supervised engine's state in the fleet's turns."""
         self.news = asyncio.Event()
         """Set when an update may have become possible or necessary."""
         self.moved = asyncio.Event()
@@ -58,6 +63,11 @@ class ServingState:
     def lost_cause(self) -> str:
         """`lost` without its consequence for requests."""
         return self.lost.removesuffix(_REFUSED)
+
+    @property
+    def delay(self) -> str:
+        """`waiting` and the note."""
+        return "; ".join(filter(None, [self.waiting, self.note()]))
 
     def path(self, stream: str) -> str | None:
         """Return the path that the engine should report for a served stream: that of its last full load."""
@@ -122,6 +132,9 @@ class ServingState:
 
     def settle(self) -> None:
         """Block the gate with the most important reason, or open it if there is none."""
+        if self.down:  # a call that fails because the engine is being replaced is no news
+            self.take_down(self.down)
+            return
         unavailable = self.engine_failure and _unavailable(self.engine_failure)
         why = (self.suspended and unavailable) or self.lost or unavailable
         if why != self._gate.blocked:
@@ -131,6 +144,7 @@ class ServingState:
     def take_down(self, why: str) -> None:
         """Refuse new requests until `bring_up`, on behalf of a supervisor, which logs the reason itself."""
         self.down = self.engine_failure = why
+        self._gate.restarting = True
         if self._gate.blocked != _unavailable(why):
             self._gate.block(_unavailable(why))
 

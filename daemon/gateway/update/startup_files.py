@@ -31,6 +31,7 @@ _QUANTIZATION_KEYS: Final = ("activation_scheme", "bits", "format", "group_size"
 _SAMPLING_DEFAULTS: Final = {"repetition_penalty": 1, "temperature": 1, "top_p": 1} | dict.fromkeys(
     ("max_new_tokens", "min_p", "top_k")
 )
+_DEFAULTS: Final[Meaning] = {f"{key} in generation_config.json": value for key, value in _SAMPLING_DEFAULTS.items()}
 _TOKENIZER_PARTS: Final = ("normalizer", "pre_tokenizer", "post_processor", "decoder")
 _TOKENIZER_KEYS: Final = ("add_bos_token", "add_eos_token", "bos_token", "eos_token")
 
@@ -44,27 +45,39 @@ def is_read_at_start(path: str) -> bool:
 
 
 class StartupFiles:
-    """What the start-up files of one checkpoint folder mean. Construction and `change_in` read files."""
+    """What the start-up files of one checkpoint folder mean. Construction, `compare` and `change_in` read files."""
 
     def __init__(self, folder: Path) -> None:
         self._settings = model_config.read_settings(folder)
-        defaults = {f"{key} in generation_config.json": value for key, value in _SAMPLING_DEFAULTS.items()}
-        self._meaning = defaults | _meaning(folder)
-        self._equal = {_digest(folder)}
-        """Digests of files with the same meaning. Parsing a tokenizer at every step would take too long."""
+        self._last = _digest(folder), _meaning(folder)
+        """The files that were read last. Parsing a tokenizer at every step would take too long."""
+        self._meaning = _DEFAULTS | self._last[1]
+        self.setup = _setup(self._meaning, self._settings)
+        """A digest of the meaning, which is the same on every host."""
+
+    def compare(self, folder: Path) -> tuple[str, str]:
+        """Return the first difference for which an engine must start again on `folder`, or "", and its `setup`."""
+        settings = model_config.read_settings(folder, self._settings)
+        if (digest := _digest(folder)) != self._last[0]:
+            self._last = digest, _meaning(folder)
+        meaning = self._last[1]
+        change = model_config.find_change(settings, self._settings) or self._first_change(meaning)
+        return change, _setup(_DEFAULTS | meaning, model_config.read_settings(folder)) if change else self.setup
 
     def change_in(self, folder: Path) -> str:
-        """Describe the first difference for which an engine must start again on `folder`, or return ""."""
-        if change := model_config.find_change(model_config.read_settings(folder, self._settings), self._settings):
-            return change
-        if (digest := _digest(folder)) in self._equal:
-            return ""
-        for name, value in _meaning(folder).items():
+        """Return only that difference."""
+        return self.compare(folder)[0]
+
+    def _first_change(self, meaning: Meaning) -> str:
+        for name, value in meaning.items():
             is_optional = name.endswith("config.json")  # saving adds keys with their default values
             if self._meaning.get(name, value if is_optional else None) != value:
                 return f"it changes {name}"
-        self._equal = {digest}
         return ""
+
+
+def _setup(meaning: Meaning, settings: model_config.Settings) -> str:
+    return blake3(json.dumps([meaning, settings], sort_keys=True, default=bytes.hex).encode()).hexdigest(8)
 
 
 def _files(folder: Path) -> Iterator[tuple[str, Path]]:

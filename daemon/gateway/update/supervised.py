@@ -2,8 +2,8 @@
 
 Knowing when the engine starts, and on which leased version, saves the full reload that any other new engine gets.
 
-Invariant: from `engine_stopped` to `engine_started`, and once a version needs a restart, the engine is down: the gate
-admits no request, and no poll or update begins.
+Invariant: from `engine_stopped` to `engine_started`, and once its turn to restart has come, the engine is down: the
+gate admits no request, and no poll or update begins. Until that turn it serves, and takes no version that needs one.
 
 Locking: the supervisor's task calls both. `engine_started` takes the engine lock while the supervisor holds its lease,
 and releases the lease before it labels the engine. `engine_stopped` takes no lock, so it may run during an update.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import deque
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,21 +26,28 @@ from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ..drivers.base import EngineAsleepError, EngineError, EngineGoneError, Load
 from ..version_policy import Applied
+from .follower import Follower
 from .loader import VersionRefusedError
 from .serving import identity
 from .startup_files import StartupFiles
 from .state_machine import MOVING, State
 from .switch import UpdateReport
+from .turns import Restart, Turns
 from .updater import Updater
 
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.05
+_POSTPONED: Final = 256
 
 
 class _OffLimitsError(EngineAsleepError):
     """The supervisor is replacing the engine."""
 
     remedy = ""
+
+
+class _NeedsRestartError(Exception):
+    """Ends an update without a failure: the engine takes this version by a restart."""
 
 
 class SupervisedUpdater(Updater):
@@ -49,7 +57,10 @@ class SupervisedUpdater(Updater):
         super().__init__(*arguments, **settings)
         self.loader.vet = self._vet
         self._files: StartupFiles | None = None
-        self._outdated = asyncio.Event()
+        self._postponed: deque[str] = deque(maxlen=_POSTPONED)
+        """The manifests of the last versions that need a restart."""
+        self.turns = Turns(self._gate, self.serving, self.attempts)
+        self.serving.turn = self.turns.turn
         self.engine_stopped("it has not been started yet")
 
     def engine_stopped(self, why: str) -> None:
@@ -73,7 +84,7 @@ class SupervisedUpdater(Updater):
             self.attempts.engine_started()
             self.pauses.engine_started()
             self._files, self._gate.unsalted = files, False
-            self._outdated.clear()
+            self._postponed.clear()
             try:
                 lease.check()
                 with contextlib.suppress(LocalError):  # the follower's own task has most likely heard the mode
@@ -102,11 +113,18 @@ class SupervisedUpdater(Updater):
                         prepared_s=time.monotonic() - began_s,
                     )
                 )
+            self.turns.engine_started(identity(held), files.setup)
             self.serving.bring_up()
 
     async def wait_outdated(self) -> str:
-        """Wait until a version needs a new engine and the running requests have ended, or `drain_s`. Return why."""
-        await self._outdated.wait()
+        """Wait until a version needs a new engine and it is this one's turn, and drain it for `drain_s`. Return why."""
+        restart = None
+        while restart is None:
+            await self.turns.wait()
+            async with self.context.lock:  # an update that is running may make the restart needless
+                if restart := self.turns.current():
+                    self.serving.take_down(f"version {restart.version.version} needs a restart: {restart.change}")
+        _log.info("draining the engine", reason=self.serving.down, requests=self._gate.active)
         until_s = time.monotonic() + self.switch.drain_s
         while self._gate.active and time.monotonic() < until_s:  # noqa: ASYNC110 -- the gate has no event for it
             await asyncio.sleep(_POLL_S)
@@ -120,20 +138,34 @@ class SupervisedUpdater(Updater):
     @property
     def trouble(self) -> str:
         """Why nothing is served, unless that is on purpose: for an update, a drain, or somebody's sleep call."""
+        if (overdue := self.limits.overdue) and not (self.serving.down or self.serving.suspended):
+            return overdue
+        if self.attempts.target and not (self.attempts.failure or self.serving.engine_failure):
+            return ""  # an update hashes the slots or traces the model, which can take longer than a restart is put off
         if self.switch.awaits_files and not self.serving.engine_failure:
             return ""  # a new engine would wait for the same rebuild
         on_purpose = self.serving.down or self.serving.suspended or self.context.machine.state in MOVING
         return "" if on_purpose else self._gate.blocked
 
+    def _next(self, follower: Follower) -> VersionInfo | None:
+        version = super()._next(follower)
+        return None if version and version.manifest in self._postponed else version
+
+    async def _try(self, follower: Follower, version: VersionInfo) -> None:
+        try:
+            await super()._try(follower, version)
+        except _NeedsRestartError:
+            self._postponed.append(version.manifest)
+            self.attempts.target = None
+
     async def _vet(self, load: Load) -> None:
         if not self.serving.down and self._files is not None:
             try:
-                change = await asyncio.to_thread(self._files.change_in, Path(load.path))
+                change, setup = await asyncio.to_thread(self._files.compare, Path(load.path))
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
             if change and not self.serving.down:
-                self.serving.take_down(f"version {load.applied.version} needs a restart: {change}")
-                self._outdated.set()
-                _log.info("draining the engine", reason=self.serving.down, requests=self._gate.active)
+                self.turns.need(Restart(load.applied, setup, change))
+                raise _NeedsRestartError
         if self.serving.down:
             raise _OffLimitsError(self.serving.down)

@@ -6,7 +6,7 @@ import pytest
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Drain
 from patchswarm.daemon.gateway.constraint import ANY, Constraint
-from patchswarm.daemon.gateway.errors import EngineUnavailableError, WeightVersionMovedError
+from patchswarm.daemon.gateway.errors import EngineUnavailableError, GatewayStoppingError, WeightVersionMovedError
 from patchswarm.daemon.gateway.version_policy import Applied
 
 CUT = WeightVersionMovedError("cut")
@@ -170,3 +170,34 @@ async def test_forgotten_weights_satisfy_nobody(gate):
     with pytest.raises(TimeoutError):
         await gate.enter("qwen", Constraint(min_version=0), lambda _c, _a: 0.0)
     assert (await gate.enter("qwen", ANY, patient)).start is None
+
+
+async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gate):
+    gate.restarting = True
+    gate.block("starting")
+    gate.forget("qwen")
+    with pytest.raises(EngineUnavailableError, match="starting; try again"):
+        await gate.enter("qwen", ANY, patient)
+    with pytest.raises(EngineUnavailableError, match="starting"):
+        await gate.enter("qwen", Constraint(wait_s=999), patient, attempts=10**6)
+    visitors = [Visitor(gate, Constraint(wait_s=60)), Visitor(gate, Constraint(min_version=2))]
+    await settled()
+    gate.apply("qwen", version(2))
+    await settled()
+    assert gate.active == 0
+    gate.block("")
+    await settled()
+    assert [each.admission.start for each in visitors] == [version(2)] * 2
+    for each in visitors:
+        each.go.set()
+        await each.task
+
+    gate.block("dead")
+    with pytest.raises(EngineUnavailableError, match="dead"):
+        await gate.enter("qwen", Constraint(wait_s=3600), patient)
+    gate.restarting = True
+    late = Visitor(gate, Constraint(wait_s=3600))
+    await settled()
+    gate.stop()
+    with pytest.raises(GatewayStoppingError):
+        await late.task

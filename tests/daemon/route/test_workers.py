@@ -137,3 +137,16 @@ async def test_a_server_that_takes_over_an_address_is_dropped_although_it_passes
 async def test_a_gateway_that_listens_on_a_wildcard_is_recognized_at_its_hosts_address(clock, wildcard):
     chooser = identifying([id_of(2, f"http://{wildcard}:9000")])
     assert await settle(chooser, clock, host(2, url="http://192.168.1.2:9000"), tunnels=[2]) == {9000}
+
+
+async def test_restarting_gateways_are_listed_only_while_no_ready_one_works(clock):
+    down = host(1, ready=False)
+    restarting = replace(host(2), gateways=[replace(host(2, ready=False).gateways[0], serving=None, restarting=True)])
+    chooser = selector()
+    assert await ports(chooser, down, restarting, host(3, 5)) == {3}
+    assert await ports(chooser, down, restarting) == {2}
+    assert chooser.reached() == []
+    await settle(chooser, clock, restarting, host(4), works=lambda worker: worker.port == 2)
+    assert {each.worker.port for each in chooser.gateways if each.listed} == {2, 4}
+    fleet = FleetStatus(stream="s", epoch=1, latest=9, hosts=[restarting])
+    assert await chooser.select(fleet, admits=lambda *_: False) == set()
