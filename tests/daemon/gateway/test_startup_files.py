@@ -71,3 +71,13 @@ def test_a_change_of_meaning_is_named(tmp_path, files, named):
 )
 def test_saving_again_or_leaving_files_out_changes_nothing(tmp_path, files):
     assert change(tmp_path, files) == ""
+
+
+def test_a_setup_has_one_digest_whatever_the_engine_had_before(tmp_path):
+    new = FILES | {"config.json": CONFIG | {"rms_norm_eps": 1e-6}}
+    started = StartupFiles(write(tmp_path / "new", new))
+    saved_again = write(tmp_path / "later", new | {"config.json": new["config.json"] | {"step": 9}})
+    engines = [StartupFiles(write(tmp_path / each, FILES | {"modeling.py": each})) for each in ("one", "two")]
+    assert [each.compare(saved_again)[1] for each in engines] == [started.setup] * 2
+    assert len({each.setup for each in (started, *engines)}) == 3
+    assert engines[0].compare(tmp_path / "one") == ("", engines[0].setup)

@@ -6,7 +6,8 @@ import re
 
 import pytest
 from click.testing import CliRunner
-from daemon.single import head_of, member_of
+from daemon.single import head_of, member_of, until
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
 
@@ -14,9 +15,10 @@ from patchswarm import AsyncClient
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.client import fleet as fleet_calls
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.client.fleet import Registration, ServedVersion, Turn
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.service.gateway_registry import GatewayRegistry
+from patchswarm.protocol.wire.manifest import Phase
 
 
 def serving(version, url="http://127.0.0.1:1", **fields):
@@ -102,3 +104,17 @@ def test_a_long_problem_ends_at_a_word(problem, shown):
     registry = GatewayRegistry("gpu-7", lambda *_: None)
     registry.put("g", serving(1, problem=problem))
     assert registry.of("qwen")[0].problem == shown
+
+
+async def test_every_node_learns_the_turns_until_their_registrations_expire(root):
+    turns = [Turn(stream="qwen", id=each, phase=Phase.WAITING, setup="b", failed="b", cause="no") for each in "12"]
+    async with head_of(root) as head, member_of(head, root, "a") as a, member_of(head, root, "b") as b:
+        here, there = a.node.service.hosts, b.node.service.hosts
+        for turn in turns:
+            here.register(turn.id, serving(1, turn=turn))
+        await until(lambda: sum(map(len, there.turns("qwen").nodes.values())) == 2, 60)
+        assert there.turns("qwen").nodes == {a.node.driver.node.hex(): [replace(turns[0], cause=""), turns[1]]}
+        assert there.turns("other").nodes == {}
+        for turn in turns:
+            here.register(turn.id, Registration(turn=turn, ttl_s=0.01))
+        await until(lambda: not there.turns("qwen").nodes, 60)

@@ -1,0 +1,112 @@
+"""What one supervised engine tells the fleet, and when it stops waiting."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from daemon.single import until
+
+from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
+from patchswarm.daemon.client.fleet import FleetTurns, Turn
+from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.update import turns as module
+from patchswarm.daemon.gateway.update.attempts import Attempts
+from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
+from patchswarm.daemon.gateway.update.follower import Target
+from patchswarm.daemon.gateway.update.serving import ServingState
+from patchswarm.daemon.gateway.update.turns import RETRY_S, Restart, Turns
+from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.protocol.wire.manifest import Phase
+
+BUSY = FleetTurns(nodes={"aa": [Turn(stream="s", id="1", phase=Phase.RESTARTING, setup="new")]}, lag_s=0)
+
+
+def version(number):
+    return Applied(1, number, f"m{number}")
+
+
+class Engine:
+    """Serves version 1. `answer` is what its daemon says about the fleet, or raises."""
+
+    def __init__(self):
+        self.gate, self.attempts, self.answer, self.now_s = AdmissionGate(), Attempts(), BUSY, 0.0
+        self.serving = ServingState(self.gate, "vllm")
+        self.serving.followers = [SimpleNamespace(target=Target("s"), known=[], doubts=DoubtTracker(), turns=self._ask)]
+        self.turns = Turns(self.gate, self.serving, self.attempts)
+        self.start(1, "old")
+
+    async def _ask(self):
+        if isinstance(self.answer, Exception):
+            raise self.answer
+        return self.answer
+
+    def start(self, number, setup):
+        self.gate.apply("s", version(number))
+        self.turns.engine_started(version(number), setup)
+        self.serving.bring_up()
+
+    def need(self, number, setup="new"):
+        self.turns.need(Restart(version(number), setup, "it changes the chat template"))
+
+    def told(self):
+        turn = self.turns.turn()
+        return turn.phase, turn.setup, turn.failed
+
+
+@pytest.fixture
+def engine(monkeypatch):
+    made = Engine()
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: made.now_s))
+    monkeypatch.setattr(module, "POLL_S", 0.001)
+    return made
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        lambda engine: engine.turns.configure(100, 3600),
+        lambda engine: engine.gate.forget("s"),
+        lambda engine: setattr(engine, "answer", UnknownRouteError("an earlier release")),
+        lambda engine: setattr(engine, "answer", FleetTurns(nodes={}, lag_s=0)) or setattr(engine, "now_s", 60),
+    ],
+)
+async def test_the_wait_says_why_and_ends(engine, release):
+    engine.need(2)
+    waiting = asyncio.create_task(engine.turns.wait())
+    await until(lambda: engine.serving.delay == "version 2 needs a restart, and waits until one engine has tried it")
+    engine.answer = NotRunningError("gone")
+    await until(lambda: engine.serving.delay.endswith("waits for the daemon"))
+    engine.serving.suspended = True
+    release(engine)
+    await until(lambda: "woken up" in engine.serving.delay)
+    engine.serving.suspended = False
+    await waiting
+    assert engine.serving.delay == ""
+
+
+def test_a_later_version_that_needs_no_restart_withdraws_the_wish(engine):
+    engine.need(3)
+    engine.need(2, "older")
+    engine.gate.apply("s", version(2))
+    assert (engine.turns.current().version, engine.told()) == (version(3), ("waiting", "new", ""))
+    engine.gate.apply("s", version(4))
+    assert (engine.turns.current(), engine.told()) == (None, ("running", "old", ""))
+
+
+def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(engine):
+    for number, wait_s in (2, 0), (3, 0), (4, RETRY_S), (5, 2 * RETRY_S):
+        engine.need(number)
+        if wait_s:
+            engine.now_s += wait_s - 1
+            assert engine.told() == ("running", "old", "new")
+            engine.now_s += 1
+        assert engine.told()[:2] == ("waiting", "new")
+        engine.serving.engine_stopped("starting")
+        engine.attempts.refused[f"m{number}"] = "bad\x1b[2J" + "x" * 300
+        assert engine.told() == ("restarting", "new", "new")
+        assert engine.turns.turn().cause == "bad [2J" + "x" * 193
+        engine.start(1, "old")
+    engine.need(6, "mended")
+    assert engine.told() == ("waiting", "mended", "new")
+    engine.start(7, "new")
+    assert engine.told() == ("running", "new", "")
