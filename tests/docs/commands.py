@@ -166,7 +166,14 @@ def check_files(words):
             raise WrongError(f"{words[at + 1]}: no such file")
 
 
-CHECKS = {"curl": check_curl, "pip": check_pip, "kubectl": check_files, "podman": check_files}
+def check_sbatch(words):
+    """Raise WrongError unless the batch script is there, and `serve` takes its arguments."""
+    at = next(at for at, word in enumerate(words) if word.endswith(".sbatch"))
+    check_script([words[at]])
+    check_patchswarm(["serve", *words[at + 1 :]])
+
+
+CHECKS = {"sbatch": check_sbatch, "curl": check_curl, "pip": check_pip, "kubectl": check_files, "podman": check_files}
 
 
 def check_name(dotted):

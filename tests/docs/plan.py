@@ -77,8 +77,10 @@ SHELL = {
     },
     "docs/deploy.md": {
         **dict.fromkeys(("podman build --format", "podman build -f", "run()"), _PODMAN),
-        **dict.fromkeys(("kubectl apply", "kubectl exec", "kubectl patch"), _CLUSTER),
+        **dict.fromkeys(("kubectl delete", "kubectl exec", "kubectl patch"), _CLUSTER),
+        **{f"kubectl apply -f scripts/deploy/k8s/{name}": _CLUSTER for name in ("head", "serve-group")},
         "sudo systemctl": Read("needs systemd", _INSTALL),
+        "export PATCHSWARM_JOIN_TOKEN": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
     },
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
     "docs/frameworks/openrlhf.md": {
