@@ -7,7 +7,6 @@ module that was patched, and the next delta is compared again. The reloaded part
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import re
@@ -60,10 +59,7 @@ class DeltaCheck:
         self._model, self._weights, self._warm = model, weights, warm
         with aside():
             self._file = _cache_file(model, weights, identity) if identity else None
-        self._findings = _Findings()
-        if self._file:
-            with contextlib.suppress(OSError, msgspec.DecodeError):  # the comparison then runs again
-                self._findings = msgspec.json.decode(self._file.read_bytes(), type=_Findings)
+        self._findings = _read(self._file) if self._file else _Findings()
         weights.always_reload(self._findings.reloaded)
         self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
         self._vectors: dict[str, list[str]] = {}
@@ -119,7 +115,8 @@ class DeltaCheck:
                 self._findings.compared.clear()
             self._findings.compared.update(kinds)
             self._findings.derived |= derived
-        if self._file:
+        # Replicas and hosts may share the file. A pass here must not erase what another one found stale.
+        if self._file and (differing or _read(self._file).reloaded <= self._findings.reloaded):
             self._save(self._file)
 
     def _save(self, file: Path) -> None:
@@ -130,6 +127,13 @@ class DeltaCheck:
             Path(temporary.name).replace(file)
         except OSError as error:
             _log.warning("patchswarm: the delta check will run again after a restart: %s", error)
+
+
+def _read(file: Path) -> _Findings:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=_Findings)
+    except (OSError, msgspec.DecodeError):  # the comparison then runs again
+        return _Findings()
 
 
 def _enclosing(parameter: str) -> Iterator[str]:

@@ -116,7 +116,7 @@ class Origin:
 
     def equals(self, path: str, tensors: Iterable[str]) -> bool:
         """Return whether a checkpoint is known to have the same bytes for these tensors."""
-        if not self._stamps or self._stamps != self._read_stamps() or Path(path) == self._folder:
+        if not self._stamps or self._stamps != self._read_stamps() or Path(path).samefile(str(self._folder)):
             return False
         old, new = MappedCheckpoint(str(self._folder)), MappedCheckpoint(path)
         return all(name in old and torch.equal(_bytes(old[name]), _bytes(new[name])) for name in tensors)
