@@ -71,6 +71,11 @@ class Drafts:
         self._deferred: dict[Draft, Command] = {}
         """Commands that wait until a draft's tensors have been found."""
 
+    @property
+    def workers(self) -> list[Worker]:
+        """The workers of the target and of its drafts."""
+        return [self._target, *(draft.worker for draft in self._drafts)]
+
     def discard(self) -> None:
         """Note that the drafts' memory was released."""
         for draft in self._drafts:
@@ -78,12 +83,20 @@ class Drafts:
 
     def handle(self, message: str, run_target: Callable[[], Reply]) -> Reply:
         """Run a command on the drafts and then on the target, and return one reply. Failures are returned."""
-        if self._target.asleep or not self._drafts:
+        if self._target.asleep:
             return run_target()
         try:
             command = msgspec.json.decode(message, type=Command)
         except msgspec.DecodeError:
             return run_target()
+        try:
+            with self._target.working(command):
+                return self._run_all(command, run_target) if self._drafts else run_target()
+        except Exception as error:  # the engine must survive
+            self._target.forget()
+            return failure(command, error)
+
+    def _run_all(self, command: Command, run_target: Callable[[], Reply]) -> Reply:
         # Each runs even after a failure, because other ranks may wait in its collectives.
         replies = [reply for draft in self._drafts if (reply := self._run(draft, command))]
         if isinstance(command, Loaded):

@@ -97,6 +97,8 @@ class Worker(ABC):
     """The engine's build and settings, which key the delta check's saved findings. If empty, none are saved."""
     repacker: Repacker | None = None
     """The engine's post-processing. Without it, every tensor that the engine repacks is reloaded."""
+    kv_addresses = range(0)
+    """The KV cache's addresses, if it can be lent to an update. Reading one meanwhile would crash the engine."""
     only: frozenset[str] | None = None
     """For a draft model, the names of its checkpoint tensors. The worker ignores all others."""
 
@@ -122,6 +124,8 @@ class Worker(ABC):
         """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
+        self._reprobed = False
+        """Whether a repeated probe has changed the map since the delta check's findings were loaded."""
         self._comparison = Comparison("")
         self._thread = ThreadPoolExecutor(1, "patchswarm")
 
@@ -140,6 +144,15 @@ class Worker(ABC):
     def open(self, path: str) -> MappedCheckpoint:
         """Map this worker's part of a checkpoint folder."""
         return MappedCheckpoint(path, self.only)
+
+    @property
+    def starved(self) -> bool:
+        """Whether a probe has run out of memory, and waits for the next pause with a reload."""
+        return any(each.starved for each in (self._map, self._inspected) if each)
+
+    def working(self, command: Command) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
+        """Return the context of a command on this model and its drafts. An engine gives it memory or time there."""
+        return contextlib.nullcontext()
 
     def changing(self) -> contextlib.AbstractContextManager[None]:
         """Return the context in which weights change. An engine uses it to keep its CUDA graphs valid."""
@@ -286,7 +299,8 @@ class Worker(ABC):
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
-        return Reply(complete=not (weights.trace.unfilled or weights.trace.opaque), missing=weights.missing())
+        complete = not (weights.trace.unfilled or weights.trace.opaque)
+        return Reply(complete=complete, missing=weights.missing(), starved=bool(weights.starved))
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
@@ -304,12 +318,20 @@ class Worker(ABC):
         if self._map is not known:
             self._check = None
         weights = self._map
+        self._probe_again(weights)
 
         def check() -> None:
             if command.started and weights.unequal:
                 raise UpdateRefusedError(f"tensor {weights.unequal[0]!r} differs from the checkpoint after the start")
 
         return self._calibrate(weights, checkpoint, command.manifest, check, sliced=command.sliced, keep=command.keep)
+
+    def _probe_again(self, weights: WeightMap) -> bool:
+        """Repeat the probes that ran out of memory, without slices: borrowed memory is gone after this command."""
+        if worked := weights.probe_again():
+            _log.warning("patchswarm: a probe that had run out of memory has now worked")
+            self._reprobed = True
+        return worked
 
     def _calibrate(
         self,
@@ -333,6 +355,10 @@ class Worker(ABC):
                     raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")  # noqa: TRY301
                 self._check = self._check or DeltaCheck(self.model, weights, self.identity, self._warm)
                 then()
+                if self._reprobed:  # no comparison has covered the tensors that are patched from now on
+                    weights.always_reload(())
+                    self._check = DeltaCheck(self.model, weights, self.identity, self._warm)
+                    self._reprobed = False
                 with aside():
                     weights.compile()
                     relative = _prepare_relative(weights, checkpoint) if keep else _UNPREPARED
@@ -459,10 +485,13 @@ class Worker(ABC):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
         self._manifest, self._relative = "", _UNPREPARED
+        calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep)
         if not command.check:
             self._apply(self._map, staged, path, reload=command.reload)
             if not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
+            if command.reload and path and self._probe_again(self._map):
+                return calibrate(self.open(path), command.manifest, lambda: None)
             self._manifest, self._spent = command.manifest, None if command.reload else staged
             self._relative = staged.relative
             if summing and staged.movement:  # after an absolute delta, the pass starts again
@@ -474,15 +503,14 @@ class Worker(ABC):
             self._apply(self._map, staged, path, reload=command.reload)
             # A wrong delta, base or file would differ from the reload too, and be remembered as a stale module.
             _refuse(Comparison("").advance(self._map, self.open(path), sliced=False).mismatched)
-            patched = fingerprints(self.model)
+            patched = fingerprints(self.model, self.kv_addresses)
         finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
             with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                 self.reload(path, None)
-        differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
+        differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model, self.kv_addresses).items()}
         record = partial(self._check.record, staged.uncompared, differing, derived)
-        return self._calibrate(
-            self._map, self.open(path), command.manifest, record, sliced=command.sliced, keep=staging[0].keep
-        )
+        self._probe_again(self._map)
+        return calibrate(self.open(path), command.manifest, record)
 
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():

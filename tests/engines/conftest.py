@@ -59,6 +59,9 @@ ARGUMENTS = {
     "sglang-served": "",
     "vllm-moe-served-once": "",
     "sglang-moe-tp2-served-once": "--tp-size 2",
+    "vllm-mtp-full-gpu": "",
+    "sglang-watchdog": "--watchdog-timeout 10",
+    "sglang-moe-pp2-watchdog": "--watchdog-timeout 10 --pp-size 2",
     "vllm-layouts": "",
     "sglang-layouts": "",
     "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
@@ -80,6 +83,7 @@ KERNELS = ("requantizing", "caching")
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
+NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
 NEED_ENGINES += ["test_on_demand.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
@@ -135,7 +139,7 @@ def first_output(engine, setup):
         drafts = {name: value for name, value in rank["checksums"].items() if name.startswith("draft.")}
         return rank["per_gpu_checksum"], drafts
     answer = output(post(engine, *request_for(setup)))
-    if setup == "vllm-mtp-draft":
+    if setup.startswith("vllm-mtp"):
         return answer, post(engine, "/collective_rpc", {"method": "draft_checksums"})["results"]
     return answer
 
@@ -150,7 +154,7 @@ def output(answer):
 def write_checkpoints(folder, setup):
     """`first`, `middle` and `final` are small steps apart; `other` is unrelated."""
     models = pytest.importorskip("real_engines.models")
-    if setup.endswith("draft"):
+    if "mtp" in setup:
         paths = {"final": pytest.importorskip("real_engines.mtp_model").write_mtp_model(folder / "final")}
     elif setup.endswith("family"):
         paths = {
@@ -198,7 +202,11 @@ def real_engine(tmp_path_factory):
                     environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
                 if setup.startswith("vllm") and "dp2" in setup:
                     environment |= VLLM_REPLICAS
-                if setup.endswith("draft"):
+                if setup.endswith("full-gpu"):
+                    environment["FULL_GPU"] = "1"
+                if setup.endswith("watchdog"):
+                    environment["SLOW_RELOAD"] = str(folder / "slow-reload")
+                if "mtp" in setup:
                     environment |= {"MTP_TEST_DRAFT": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0"}
                 if setup.endswith(KERNELS):
                     environment["FP8_TEST_KERNEL"] = setup.split("-")[1]

@@ -2,7 +2,7 @@
 
 Tensors stay ordinary CPU tensors. Their storage carries a mark, and a torch function mode gives marked tensors the
 behaviour of `cuda:0`: they do not mix with host tensors, numpy cannot read them, and a non-blocking download holds
-wrong bytes until it has been waited for. It shows no timing, and runs no CUDA kernel.
+wrong bytes until it has been waited for. Its memory can be limited. It shows no timing, and runs no CUDA kernel.
 """
 
 import contextlib
@@ -13,6 +13,7 @@ from unittest import mock
 
 import torch
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
@@ -65,6 +66,9 @@ class PretendCuda:
         self.traffic = Traffic()
         self.can_pin = True
         self.active = True
+        self.limit_bytes = None
+        """How much the tensors that are made from now on may hold together. Set it to fill the device."""
+        self._allocated = {}
         self._issued = 0
         self._delayed = []
 
@@ -75,6 +79,22 @@ class PretendCuda:
             yield self.traffic
         finally:
             self.traffic = Traffic()
+
+    @property
+    def allocated_bytes(self):
+        """The size of the live tensors that were made under a limit."""
+        self._allocated = {storage: size for storage, size in self._allocated.items() if not storage.expired()}
+        return sum(self._allocated.values())
+
+    def allocate(self, result, inputs):
+        if self.limit_bytes is not None:
+            known = {StorageWeakRef(each.untyped_storage()) for each in tree_leaves(inputs) if _marked(each)}
+            for storage in (each.untyped_storage() for each in tree_leaves(result) if _marked(each)):
+                if (new := StorageWeakRef(storage)) not in known and new not in self._allocated:
+                    if self.allocated_bytes + storage.nbytes() > self.limit_bytes:
+                        raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {storage.nbytes()} bytes")
+                    self._allocated[new] = storage.nbytes()
+        return result
 
     def synchronize(self, until=None):
         while self._delayed and (until is None or self._delayed[0].number <= until):
@@ -174,7 +194,9 @@ class _Mode(TorchFunctionMode):
         self._device = device
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
-        return self._device.call(func, args, kwargs or {}) if self._device.active else func(*args, **kwargs or {})
+        if not self._device.active:
+            return func(*args, **kwargs or {})
+        return self._device.allocate(self._device.call(func, args, kwargs or {}), (args, kwargs))
 
 
 @contextlib.contextmanager

@@ -33,15 +33,21 @@ def reachable_tensors(model: torch.nn.Module) -> Iterator[tuple[Key, torch.Tenso
     return search(model, _HELPER_DEPTH, shared=True)
 
 
-def fingerprints(model: torch.nn.Module) -> dict[Key, int]:
-    """Return a checksum of every reachable tensor's bytes, computed on the tensor's device in bounded memory."""
+def fingerprints(model: torch.nn.Module, unmapped: range = range(0)) -> dict[Key, int]:
+    """Return a checksum of every reachable tensor's bytes, computed on the tensor's device in bounded memory.
+
+    Tensors at the `unmapped` addresses are left out.
+    """
     views, sums = [], {}
+    factors = functools.cache(_factors)  # a tensor that outlived the call could pin memory of the KV cache
     with torch.no_grad():
         for key, tensor in reachable_tensors(model):
+            if tensor.data_ptr() in unmapped:
+                continue
             view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
             views.append((key, view))
             if view not in sums:
-                sums[view] = _checksum(tensor.data)
+                sums[view] = _checksum(tensor.data, factors(tensor.device))
     known: dict[tuple[Any, ...], int] = {}
     for device in {view[0] for view in sums}:
         here = [view for view in sums if view[0] == device]
@@ -53,18 +59,16 @@ def fingerprints(model: torch.nn.Module) -> dict[Key, int]:
     return totals
 
 
-def _checksum(tensor: torch.Tensor) -> torch.Tensor:
+def _checksum(tensor: torch.Tensor, factors: torch.Tensor) -> torch.Tensor:
     """Sum the 32-bit words with random 63-bit factors. Two contents collide with a chance of about 2**-31."""
     dense = tensor if extent(tensor) == tensor.numel() else tensor.contiguous()
     data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
     if data.numel() % 4 == 0 and data.storage_offset() % 4 == 0:
         data = data.view(torch.int32)
-    factors = _factors(data.device)
     sums = [(part * factors[: part.numel()]).sum() for part in torch.split(data, _WORDS)]
     return torch.stack(sums)
 
 
-@functools.cache
 def _factors(device: torch.device) -> torch.Tensor:
     random = torch.Generator().manual_seed(0)  # the engine's own generator must not advance
     return torch.empty(_WORDS, dtype=torch.int64, device="cpu").random_(generator=random).to(device)

@@ -7,7 +7,7 @@ takes a few operations per device, however many tensors they belong to.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from typing import Any, Final
@@ -239,10 +239,34 @@ class WeightMap(Layout):
     """Writes and compares the direct tensors of a layout."""
 
     def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint, repacker: Repacker | None = None) -> None:
+        self.starved: set[str] = set()
+        """Unprobed modules that `probe_again` may succeed with, because a probe has run out of memory."""
         super().__init__(model, checkpoint, repacker)
         self.source_formats = formats_of(checkpoint)
         self._compiled: tuple[int, Patcher] | None = None
         """The patcher for one revision of the layout."""
+
+    def probe_again(self) -> bool:
+        """Repeat the probes that ran out of memory, and return whether any worked. If so, `calibrate` must follow."""
+        repacker, modules, self.starved = self._repacker, self.starved, set()
+        if repacker is None or not modules:
+            return False
+        if repacker.starved:
+            repacker.learned, repacker.starved = {kind: each for kind, each in repacker.learned.items() if each}, False
+        worked = self._learn(modules)
+        self._requantized -= self._repackings.keys()
+        return worked
+
+    def _learn(self, modules: Iterable[str]) -> bool:
+        wanted = set(modules) & self._as_loaded.keys()
+        worked = super()._learn(wanted)
+        if self._repacker and self._repacker.starved:
+            self.starved |= wanted - self._repackings.keys()
+        return worked
+
+    def _warn(self) -> None:
+        if not self.starved:  # otherwise the probe has named the true cause
+            super()._warn()
 
     def compile(self) -> None:
         """Build the tables and compile the kernels ahead of the first update. This does not touch the model."""

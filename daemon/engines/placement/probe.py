@@ -10,7 +10,9 @@ The values are powers of two, and FP8 blocks keep a large element, so that requa
 from __future__ import annotations
 
 import dataclasses
+import gc
 import logging
+import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
@@ -22,7 +24,7 @@ import torch
 from ..slices import breathe
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
-from .repacker import Repacker, like, process_copy
+from .repacker import Repacker, discard, like, process_copy
 from .tensor_search import Key
 from .tracing import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
 
@@ -37,6 +39,8 @@ _CONFIRMED: Final = 1 << 14
 _CHUNK_WORDS: Final = 1 << 22
 _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
+_NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
+"""torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
 
 
 @dataclass(frozen=True)
@@ -80,12 +84,31 @@ def storages(model: torch.nn.Module) -> set[int]:
 
 
 def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> Repacking | None:
-    """Probe a module, or return None if the engine cannot process a copy of it. `live` are the model's storages."""
+    """Probe a module, or return None if the engine cannot process a copy of it. `live` are the model's storages.
+
+    If the copy does not fit, which says nothing about the module, this also sets `repacker.starved`.
+    """
     try:
         return _Probe(repacker, module, live).run()
-    except Exception as error:  # whatever the engine raises, out of memory included, the module can still be reloaded
-        _log.info("patchswarm: cannot probe %s: %s: %s", type(module).__name__, type(error).__name__, error)
-        return None
+    except Exception as error:  # whatever the engine raises, the module can still be reloaded
+        cause = f"{type(error).__name__}: {error}"
+        if not _NO_MEMORY.search(f"{cause} {error.__cause__!r}"):
+            _log.info("patchswarm: cannot probe %s: %s", type(module).__name__, cause)
+            return None
+    finally:
+        torch.cuda.empty_cache()  # NCCL and the KV cache cannot use memory that torch has cached
+    gc.collect()
+    _log.warning(
+        "patchswarm: too little free memory to probe %s, which needs about three times its %.0f MB (%s). "
+        "If the engine repacks such modules, they are reloaded until the probe works. It is repeated in the pause of "
+        "the next reload. To leave room for it, lower %s.",
+        type(module).__name__,
+        sum(each.nbytes for each in repacker.as_loaded(module).values()) / 1e6,
+        cause[:200],
+        repacker.memory_flag,
+    )
+    repacker.starved = True
+    return None
 
 
 class _Probe:
@@ -242,10 +265,8 @@ class _Probe:
                     spans.append(span)
                     yield key, tensor
             yield Key("", "numbers"), torch.tensor([0, *_numbers(scratch)], dtype=torch.float64, device="cpu")
-        finally:  # the copy has reference cycles, and its memory must not wait for the garbage collector
-            for parameter in loaded.values():
-                parameter.data = parameter.data.new_empty(0)
-            vars(scratch).clear()
+        finally:
+            discard(scratch, loaded)
 
     def _parameters(self, inputs: Mapping[str, _Values]) -> dict[str, torch.Tensor]:
         parameters = {}

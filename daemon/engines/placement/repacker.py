@@ -29,10 +29,14 @@ class Repacker(ABC):
     """Start-up options that select kernels which use the weights as they are stored."""
     rounding_flags = ""
     """Start-up options that stop the requantization of FP8 weights to power-of-two scales."""
+    memory_flag = "the engine's share of the device's memory"
+    """The start-up option that decides how much device memory stays free."""
 
     def __init__(self) -> None:
         self.learned: dict[Hashable, Any] = {}
         """The result of probing each kind of module. It is valid for every checkpoint."""
+        self.starved = False
+        """Whether a probe has run out of memory, so that the failures in `learned` are not final."""
 
     @abstractmethod
     def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -73,10 +77,21 @@ def process_copy(
     operation: the other ranks may be generating.
     """
     scratch = _copy(module, parameters)
-    # Compiling for the scratch tensors would stop generation for seconds.
-    with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live), _quiet():
-        repacker.process(scratch)
+    try:
+        # Compiling for the scratch tensors would stop generation for seconds.
+        with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live), _quiet():
+            repacker.process(scratch)
+    except BaseException:
+        discard(scratch, parameters)
+        raise
     return scratch
+
+
+def discard(scratch: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> None:
+    """Free a copy's memory now. It has reference cycles, and the engine cannot wait for the garbage collector."""
+    for parameter in parameters.values():
+        parameter.data = parameter.data.new_empty(0)
+    vars(scratch).clear()
 
 
 @contextlib.contextmanager

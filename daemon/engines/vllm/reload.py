@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
-from vllm.model_executor.model_loader.reload import layerwise
+from vllm.model_executor.model_loader.reload import inplace, layerwise
 from vllm.model_executor.model_loader.reload.direct import reloads_directly
 from vllm.model_executor.model_loader.reload.meta import SKIP_TENSORS, materialize_layer
 from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
@@ -30,6 +31,7 @@ class VllmRepacker(Repacker):
 
     flags = "--moe-backend triton and --linear-backend triton (for FP4, cutlass)"
     rounding_flags = "VLLM_USE_DEEP_GEMM=0"
+    memory_flag = "--gpu-memory-utilization"
 
     def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Return the parameters that vLLM recorded when it built the model."""
@@ -59,6 +61,9 @@ class VllmRepacker(Repacker):
 def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
     """Apply the corrections to the reload inside the block."""
     with contextlib.ExitStack() as undo:
+        for log in (layerwise.logger, inplace.logger):
+            log.addFilter(_is_worth_logging)
+            undo.callback(log.removeFilter, _is_worth_logging)
         methods: set[Any] = {getattr(module, "quant_method", None) for module in model.modules()}
         for method in filter(_packs_once, methods):
             undo.enter_context(_wrapped(method, "process_weights_after_loading", _process_as_first_load))
@@ -66,6 +71,11 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
             undo.enter_context(_wrapped(model, "load_weights", _load_with_plain_copies))
             undo.enter_context(_wrapped(layerwise, "_copy_and_restore_kernel_tensors", _restore_for_kernels))
         yield
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop vLLM's warnings about each layer that gets no tensors. The plugin checks those that must be written."""
+    return not str(record.msg).endswith(("Failed to load weights", "were not loaded from checkpoint: %s"))
 
 
 def _packs_once(method: Any) -> bool:

@@ -19,9 +19,10 @@ from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 from ..checkpoint import MappedCheckpoint
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
-from ..plugin_protocol import Reply
+from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
 from ..refused_options import refusal
 from ..worker import Worker
+from .kv_cache import addresses_of, borrowed
 from .reload import VllmRepacker, corrected_reload
 
 
@@ -36,10 +37,13 @@ class VllmWorker(Worker):
         self._drafts = Drafts(self, _find_drafts(worker) if model is None else ())
         self._worker = worker
         self.repacker = VllmRepacker()
+        self.kv_addresses = addresses_of(worker)
         self.text_only = not worker.model_config.is_multimodal_model
         device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
             settings = json.dumps([config.compile_factors(), vllm.envs.compile_factors()], sort_keys=True, default=str)
+            for path in (origin, config.model_config.model):  # each start may be on another version's folder
+                settings = settings.replace(json.dumps(path), '""')
             self.identity = f"vllm {vllm.__version__} {device} {settings}"
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
 
@@ -47,6 +51,13 @@ class VllmWorker(Worker):
         """Run a command with vLLM's configuration set, as its loaders expect."""
         with set_current_vllm_config(self._worker.vllm_config):
             return self._drafts.handle(message, partial(super().handle, message))
+
+    def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
+        """Borrow the KV cache's memory for a command that reloads or probes in the pause."""
+        if isinstance(command, Reload | Loaded) or (isinstance(command, Commit) and (command.reload or command.check)):
+            workers = self._drafts.workers
+            return borrowed(self._worker, [each.model for each in workers], force=any(each.starved for each in workers))
+        return contextlib.nullcontext()
 
     def forget(self, *, discarded: bool = False) -> None:
         """Forget the version. If the weights were discarded, forget the draft's too, whose memory goes with them."""

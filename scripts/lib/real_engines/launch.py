@@ -198,7 +198,8 @@ def _write_entry_points(folder: Path) -> Path:
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
-    for name in ("damage", "mtp_draft", *(("fp8_kernel", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
+    on_cpu = "fp8_kernel", "cpu_parallel", "cpu_routing", "full_gpu"
+    for name in ("damage", "mtp_draft", *(on_cpu if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
     for name in ("damage", *(("mtp_draft", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
