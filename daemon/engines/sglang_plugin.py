@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from .plugin_protocol import METHOD, Reply
+from .sglang import watchdog
 from .sglang.pipeline import StageReplies
 
 _SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
@@ -36,7 +37,7 @@ def register() -> None:
         HookRegistry.register(f"{_MANAGER}.{name}", _forget, HookType.BEFORE)
     HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
     HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _record_parameters, HookType.AROUND)
-    HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _poll_stages, HookType.BEFORE)
+    HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _each_iteration, HookType.BEFORE)
     HookRegistry.register(f"{_SCHEDULER}.maybe_sleep_on_idle", _sleep_unless_waiting, HookType.AROUND)
 
 
@@ -63,6 +64,7 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
     try:
         from .sglang.worker import SglangWorker
 
+        watchdog.watch(manager.scheduler)
         if not hasattr(manager.tp_worker, "patchswarm_worker"):
             manager.tp_worker.patchswarm_worker = SglangWorker(manager)
         reply = manager.tp_worker.patchswarm_worker.handle("".join(request.names or ()))
@@ -146,7 +148,8 @@ def _speaks_for_its_group() -> bool:
     return bool(is_control_broadcast_local() or get_parallel().tp_rank == 0)
 
 
-def _poll_stages(scheduler: Any, *_: Any, **__: Any) -> None:
+def _each_iteration(scheduler: Any, *_: Any, **__: Any) -> None:
+    watchdog.note_iteration(scheduler)
     if stages := getattr(scheduler, _STAGES, None):
         stages.poll()
 

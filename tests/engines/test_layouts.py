@@ -24,6 +24,7 @@ SETUPS = ("layouts",)
 def expectations(case):
     """Return what the worker must report for a case, and a part of its warning."""
     expected = {"differing": [], "moved": [], "stale": [], "mismatched": [], "searches_each_delta": []}
+    expected["reads_whole_files"] = False
     if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
         return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
     if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`

@@ -8,9 +8,10 @@ from typing import Any, Final
 
 import torch
 
+from ..checkpoint import MappedCheckpoint
 from ..placement.module_state import fixed_addresses
 from ..placement.repacker import Repacker, like
-from ..placement.tracing import tensor_format
+from ..placement.tracing import extent, tensor_format
 
 _RECORD: Final = "_patchswarm_as_loaded"
 
@@ -29,6 +30,7 @@ class SglangRepacker(Repacker):
 
     flags = "--moe-runner-backend triton (for FP4, flashinfer_trtllm) and --fp8-gemm-backend triton"
     rounding_flags = "--moe-runner-backend triton and --fp8-gemm-backend triton"
+    memory_flag = "--mem-fraction-static"
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
@@ -51,6 +53,17 @@ class SglangRepacker(Repacker):
     ) -> contextlib.AbstractContextManager[None]:
         """Correct SGLang's reload, if any module needs it."""
         return _corrected_reload(idle, known) if idle or known else contextlib.nullcontext()
+
+
+def reading_only(names: Collection[str]) -> contextlib.AbstractContextManager[None]:
+    """Give the reload inside the block only these tensors. SGLang would build all of them, and then filter."""
+    from sglang.srt.model_loader.loader import DefaultModelLoader
+
+    def tensors(_: Any, source: Any) -> Iterator[tuple[str, torch.Tensor]]:
+        checkpoint = MappedCheckpoint(source.model_or_path, names)
+        return ((name, checkpoint[name]) for name in sorted(checkpoint, key=checkpoint.places.__getitem__))
+
+    return _replaced(DefaultModelLoader, "_get_weights_iterator", tensors)
 
 
 @contextlib.contextmanager
@@ -98,8 +111,9 @@ def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
         parameter = getattr(module, name)
         if tensor_format(parameter) != tensor_format(first):
             old[name] = data = parameter.data
-            if data.is_contiguous() and data.nbytes == first.nbytes:
-                parameter.data = data.view(-1).view(first.dtype).view(first.shape)
+            if extent(data) == data.numel() and data.nbytes >= first.nbytes:  # copies of all layers would not fit
+                memory = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
+                parameter.data = memory[: first.nbytes].view(first.dtype).view(first.shape)
             else:
                 parameter.data = torch.empty_like(first.data, device=data.device)
             vars(parameter).clear()

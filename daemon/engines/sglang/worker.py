@@ -16,10 +16,11 @@ import torch
 
 from ..drafts import Draft, Drafts
 from ..placement.module_state import addresses, fixed_addresses
-from ..plugin_protocol import Reload, Reply
+from ..plugin_protocol import Command, Commit, Inspect, Loaded, Reload, Reply, Verify
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
-from .reload import SglangRepacker
+from .reload import SglangRepacker, reading_only
+from .watchdog import extended
 
 _log = logging.getLogger(__name__)
 _SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_(?!.*(KEY|PORT|_IP$|_ID$))")
@@ -57,6 +58,11 @@ class SglangWorker(Worker):
         with self._updater.weight_scope():
             return self._drafts.handle(message, partial(super().handle, message))
 
+    def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
+        """Keep the watchdog from ending a command whose time grows with the model."""
+        is_long = isinstance(command, Inspect | Reload | Loaded | Commit | Verify)
+        return extended(self._scheduler) if is_long else contextlib.nullcontext()
+
     def forget(self, *, discarded: bool = False) -> None:
         """Forget the version. If the weights were discarded, forget the drafts' too, whose memory goes with them."""
         super().forget(discarded=discarded)
@@ -86,6 +92,8 @@ class SglangWorker(Worker):
             return Reply()
 
         problem = self._drafts.handle(msgspec.json.encode(Reload(path)).decode(), reload_target).error
+        if reply is None:
+            raise UpdateRefusedError(problem)
         if problem and reply.success:
             reply.success, reply.message = False, problem
         return reply
@@ -105,17 +113,19 @@ class SglangWorker(Worker):
     def recapture(self) -> None:
         """Capture the CUDA graphs again. Every rank must call this if one of them has `moved`."""
         runner = self._runner
-        if runner.decode_cuda_graph_runner not in {None, runner.eager_runner}:
-            runner.recapture_decode_cuda_graph()
-        if runner.prefill_cuda_graph_runner not in {None, runner.eager_runner}:
-            runner.init_prefill_cuda_graph()
+        with extended(self._scheduler):
+            if runner.decode_cuda_graph_runner not in {None, runner.eager_runner}:
+                runner.recapture_decode_cuda_graph()
+            if runner.prefill_cuda_graph_runner not in {None, runner.eager_runner}:
+                runner.init_prefill_cuda_graph()
         self.moved = False
 
     def reload(self, path: str, names: set[str] | None) -> None:
         """Call SGLang's disk loader with a name filter."""
         chosen = self.only if names is None else names
         wanted = None if chosen is None else chosen.__contains__
-        success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
+        with contextlib.nullcontext() if chosen is None else reading_only(chosen):
+            success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
         if not success:
             raise UpdateRefusedError(message)
 

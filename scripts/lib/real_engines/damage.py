@@ -1,9 +1,12 @@
-"""Plugins for tests: change a weight as a memory fault would, without any of the engine's update calls."""
+"""Plugins for tests: change a weight as a memory fault would, without an update call, or stall the engine."""
 
 from __future__ import annotations
 
 import importlib
+import os
+import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 
@@ -15,15 +18,28 @@ def register() -> None:
 
 
 def register_sglang() -> None:
-    """Add the actions "damage" and "flip" to SGLang's /weights_checker."""
+    """Add the actions "damage", "flip" and "hang" to SGLang's /weights_checker.
+
+    While the file $SLOW_RELOAD exists, each reload on rank 0 takes as many seconds longer as the file says.
+    """
     hooks = importlib.import_module("sglang.srt.plugins.hook_registry")
 
     def check_weights(original: Callable[..., Any], runner: Any, action: str, **options: Any) -> Any:
-        harm = {"damage": _damage, "flip": _flip}.get(action)
+        harm = {"damage": _damage, "flip": _flip, "hang": _hang}.get(action)
         return harm(runner.model) if harm else original(runner, action, **options)
 
+    def delay(updater: Any, *_: Any, **__: Any) -> None:
+        if (file := Path(os.environ.get("SLOW_RELOAD", ""))).is_file() and updater.tp_rank == 0:
+            time.sleep(float(file.read_text()))
+
+    owner = "sglang.srt.model_executor.model_runner_components.weight_updater.WeightUpdater"
+    hooks.HookRegistry.register(f"{owner}.update_weights_from_disk", delay, hooks.HookType.BEFORE)
     target = "sglang.srt.model_executor.model_runner.ModelRunner.check_weights"
     hooks.HookRegistry.register(target, check_weights, hooks.HookType.AROUND)
+
+
+def _hang(_: Any) -> None:
+    time.sleep(3600)
 
 
 def _flip(model: Any) -> None:

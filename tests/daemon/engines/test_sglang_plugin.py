@@ -15,7 +15,7 @@ from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 
 from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
 from patchswarm.daemon.engines.plugin_protocol import METHOD, Describe, Inspect, Loaded, Reply  # noqa: E402
-from patchswarm.daemon.engines.sglang import pipeline  # noqa: E402
+from patchswarm.daemon.engines.sglang import pipeline, watchdog  # noqa: E402
 
 WORKER = "patchswarm.daemon.engines.sglang.worker"
 
@@ -49,6 +49,7 @@ def manager(monkeypatch, peer, tmp_path):
     runner.weight_updater.weight_scope = contextlib.nullcontext
     runner.weight_updater.load_rejection.return_value = None
     manager = Mock(tp_worker=SimpleNamespace(model_runner=runner), offload_tags=set(), draft_worker=None)
+    manager.scheduler.patchswarm_feeder = watchdog.Feeder(Mock(), None, 300, 0)
     command = msgspec.json.encode(Inspect(str(save(tmp_path / "new", checkpoint(1))))).decode()
     reply = sglang_plugin._handle(None, manager, SimpleNamespace(action=METHOD, names=[command]))
     assert "error" not in reply["message"]
@@ -126,3 +127,33 @@ def test_the_first_stage_answers_once_all_have_replied_and_names_one_that_never_
         stage.submit([Reply()], answers.append)
     stages[0].poll()
     assert "stage 2 did not reply" in answers[1][-1].error
+
+
+@pytest.mark.parametrize(("start_s", "limit_s"), [(60, 3600), (1800, 7200)])
+def test_all_watchdogs_are_fed_while_one_rank_works_but_not_for_ever(monkeypatch, start_s, limit_s):
+    clock, store, feeds = SimpleNamespace(monotonic=lambda: 1), torch.distributed.HashStore(), [Mock(), Mock()]
+    monkeypatch.setattr(watchdog, "time", clock)
+    ranks = [watchdog.Feeder(feed, store, 300, start_s) for feed in feeds]
+
+    def fed_at(now_s):
+        clock.monotonic = lambda: now_s
+        for feed, rank in zip(feeds, ranks, strict=True):
+            feed.reset_mock()
+            rank.tick()
+        return [feed.called for feed in feeds]
+
+    assert fed_at(1) == [False, False]
+    with ranks[0].working():
+        assert fed_at(limit_s - 1) == [True, True]
+        with ranks[0].working():
+            assert fed_at(limit_s + 2) == [False, False]
+    with ranks[0].working():
+        assert fed_at(limit_s + 3) == [True, True]
+    assert fed_at(limit_s + 4) == [False, False]
+
+
+@pytest.mark.parametrize("paused", [False, True])
+def test_the_loop_feeds_the_watchdog_only_in_a_pause(paused):
+    scheduler = SimpleNamespace(pause_state=SimpleNamespace(paused=paused), feed_watchdog=Mock())
+    sglang_plugin._each_iteration(scheduler, [])
+    assert scheduler.feed_watchdog.called == paused

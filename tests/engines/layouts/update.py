@@ -13,6 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 import msgspec
+import safetensors
 import torch
 
 from patchswarm.daemon.client.client import Client
@@ -31,9 +32,11 @@ def run(engine, folder, stream, socket):
     """
     paths = {version: folder / str(version) for version in (1, 2, 3)}
     worker = engine.start(paths[3])
-    fresh = {2: _contents(engine.start(paths[2]).model), 3: _contents(worker.model)}
+    other = engine.start(paths[2])
+    assert other.identity == worker.identity != "", "a start on another folder would repeat the delta check"
+    fresh = {2: _contents(other.model), 3: _contents(worker.model)}
     before, size = addresses(worker.model), _size(paths[1], None)
-    result = {"reloaded": [], "differing": [], "mismatched": []}
+    result = {"reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
 
     def call(command):
         while (reply := worker.handle(msgspec.json.encode(command).decode())).pending:
@@ -49,8 +52,12 @@ def run(engine, folder, stream, socket):
         ends = {"start": end - 1, "start_manifest": delta.start_manifest, "end": end, "manifest": delta.manifest}
         how = {"path": "" if relative else str(paths[end]), "keep": check or relative, "relative": relative}
         staged = call(commands.Stage(attempt="", socket=socket, stream=stream, **ends, **how))
-        with mock.patch.object(worker, "reload", wraps=worker.reload) as reload:
+        with (
+            mock.patch.object(worker, "reload", wraps=worker.reload) as reload,
+            mock.patch.object(safetensors, "safe_open", wraps=safetensors.safe_open) as opened,
+        ):
             result["stale"] = call(commands.Commit(delta.manifest, staged.repacked > 0, check)).stale
+        result["reads_whole_files"] |= opened.called and not check
         if relative:
             version = {"socket": socket, "stream": stream, "version": end, "manifest": delta.manifest}
             for reply in staged, call(commands.CompareSums(name="", **version)):
