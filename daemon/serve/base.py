@@ -20,6 +20,7 @@ from .processes import Processes, child_environment, describe_exit
 
 _log: Final = structlog.get_logger(__name__)
 _REPOSITORY: Final = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
+_STALL_S: Final = 20.0
 
 
 @dataclass(frozen=True)
@@ -29,14 +30,17 @@ class Repository:
     name: str
     revision: str
     python: str
+    stall_s: float = _STALL_S
 
-    async def download(self, processes: Processes) -> Path | None:
-        """Return the folder, or None if the download failed, since peers have the model too.
+    async def download(self, processes: Processes, *, is_needed: bool = True) -> Path | None:
+        """Return the folder, or None if the download failed or stalled, since peers have the model too.
 
+        Unless it `is_needed`, the Hub is not asked, and only a copy in the cache is returned.
         Raises BadInputError if the repository or revision does not exist or is not accessible.
         """
-        _log.info("downloading the base", repository=self.name, revision=self.revision or "main")
-        line = [self.python, "-P", download.__file__, self.name, self.revision]
+        doing = "downloading the base" if is_needed else "not downloading the base, because this host has a version"
+        _log.info(doing, repository=self.name, revision=self.revision or "main")
+        line = [self.python, "-P", download.__file__, self.name, self.revision, str(self.stall_s if is_needed else 0)]
         with tempfile.TemporaryFile() as output:
             async with processes.run(line, child_environment(), stop_s=1, stdout=output) as process:
                 code = await process.wait()
@@ -44,6 +48,8 @@ class Repository:
             result = {"error": f"it {describe_exit(code)}"} if code else json.loads(output.readlines()[-1])
         if "folder" in result:
             return Path(result["folder"])
+        if not is_needed:
+            return None
         if result.get("permanent"):
             raise BadInputError(
                 f"--base: {self.name} is not a folder, and cannot be downloaded ({result['error']})",

@@ -12,9 +12,11 @@ from typing import Final
 import structlog
 
 from ...protocol.backoff import doubled
+from ...storage.slots.disk.state import STATE_NAME
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.home import Home
+from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError
 from .base import Repository
 from .processes import Process, Processes, child_environment, describe_exit
@@ -64,7 +66,7 @@ class DaemonSupervisor:
                 _log.info("this host has left the cluster")
                 return
             if isinstance(self._base, Repository):
-                self._base = await self._base.download(self._processes)
+                self._base = await self._base.download(self._processes, is_needed=not self._has_version())
                 continue
             began_s = time.monotonic()
             code = await self._run_once()
@@ -77,6 +79,11 @@ class DaemonSupervisor:
             why = "does not answer" if code is None else describe_exit(code)
             _log.warning("restarting the daemon", reason=f"it {why}", delay_s=delay_s)
             await asyncio.sleep(delay_s)
+
+    def _has_version(self) -> bool:
+        """Return whether the stream has a slot. The daemon then has no use for a base to join by."""
+        slots = Config.load(self._home).storage.slot_dir / self._stream
+        return any(slots.glob(f"*/{STATE_NAME}"))
 
     async def _wait_until_free(self) -> None:
         if not _is_locked(self._home):
