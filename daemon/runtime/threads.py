@@ -126,6 +126,18 @@ async def finish(work: Awaitable[T], hurry: Callable[[], object] = lambda: None)
     return task.result()
 
 
+async def first(*works: Awaitable[T]) -> T:
+    """Return the result of the work that ends first, after the others have been cancelled."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    return next(task for task in tasks if task in done).result()
+
+
 async def cancellable(work: Awaitable[T]) -> T:
     """Await `work`. A cancellation stops it, and is passed on even if it fails while stopping.
 

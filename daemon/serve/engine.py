@@ -1,37 +1,39 @@
-"""Start the engine on the current version, hand it to the gateway, and start it again when that is needed."""
+"""Start the engine on a version, hand it to the gateway, and start it again when that is needed."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import aiohttp
 import structlog
 
 from ...protocol.backoff import doubled
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError
 from ..config.units import format_duration
 from ..errors import BadInputError, DaemonError, Exit, InUseError
 from ..gateway.drivers.base import EngineGoneError
 from ..gateway.update.loader import VersionRefusedError
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
-from ..runtime.threads import finish
+from ..gateway.version_policy import Applied
+from ..runtime.threads import finish, first
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
 from .nodes.others import OtherNodes
+from .older_copy import OlderCopy
 from .processes import Process, Processes, describe_exit
-from .weights import Bars, lease_current
+from .starts import Failure, HostBrokenError, Starts
+from .version_choice import VersionChoice, version_of
+from .weights import Bars, release
 
-T = TypeVar("T")
 _log: Final = structlog.get_logger(__name__)
 
 STOP_S: Final = 15.0
@@ -73,7 +75,11 @@ class _End:
 
     why: str
     planned: bool = False
-    hopeless: bool = False
+    code: int | None = None
+    cause: str = ""
+    """The error line in its output."""
+    refused: bool = False
+    """A check found that the version does not fit, and `why` names the version."""
     remedy: str = EngineStartError.remedy
 
 
@@ -110,59 +116,91 @@ class EngineSupervisor:
         self._serving_since_s: float | None = None
         self._told = ""
         self._next_progress_s = 0.0
+        self._starts = Starts(settings.max_starts)
+        copy = OlderCopy(processes, client, settings.stream, folder)
+        self._choice = VersionChoice(
+            self._starts, client, settings.stream, updater, copy, self._tell, bars, falls_back=not self._others.count
+        )
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Keep an engine running until cancelled, or until it ends during `stopping`. Raises EngineStartError."""
-        failures = failed_starts = 0
-        while True:
-            end = await self._run_once()
-            if stopping.is_set():
-                return
-            since_s = self._serving_since_s
-            failed_starts = failed_starts + 1 if since_s is None and not end.planned else 0
-            if end.hopeless:
-                raise EngineStartError(f"{self._settings.command.kind} cannot start: {end.why}")
-            if failed_starts >= self._settings.max_starts:
-                times = "" if failed_starts == 1 else f" {failed_starts} times in a row"
-                raise EngineStartError(
-                    f"{self._settings.command.kind} failed to start{times}: {end.why}", remedy=end.remedy
-                )
-            if not end.planned:
-                failures = 1 if since_s is not None and time.monotonic() - since_s > _STABLE_S else failures + 1
-                delay_s = doubled(_RESTART_S, failures - 1, _MAX_RESTART_S)
-                _log.warning("restarting the engine", reason=end.why, delay_s=delay_s)
-                await asyncio.sleep(delay_s)
+        failures, end = 0, _End("")
+        async with self._choice:
+            while not self._starts.gives_up:
+                try:
+                    end = await self._run_once()
+                except HostBrokenError:
+                    break
+                if stopping.is_set():
+                    return
+                since_s = self._serving_since_s
+                if not (end.planned or self._starts.gives_up):
+                    is_versions = since_s is None and not self._starts.blames_host  # `Starts` has its own delays
+                    is_stable = since_s is not None and time.monotonic() - since_s > _STABLE_S
+                    failures = 1 if is_stable or is_versions else failures + 1
+                    delay_s = doubled(_RESTART_S, failures - 1, _MAX_RESTART_S)
+                    if not is_versions:
+                        _log.warning("restarting the engine", reason=end.why, delay_s=delay_s)
+                    await asyncio.sleep(delay_s)
+        count = self._starts.host_failures
+        failed = "failed to start" + ("" if count == 1 else f" {count} times in a row")
+        failed = "cannot start" if end.code in _HOPELESS else failed
+        raise EngineStartError(f"{self._settings.command.kind} {failed}: {end.why}", remedy=end.remedy)
 
     async def _run_once(self) -> _End:
-        command, self._serving_since_s = self._settings.command, None
+        self._serving_since_s = None
         async with contextlib.AsyncExitStack() as stack:
             holds = contextlib.AsyncExitStack()
-            stack.push_async_callback(_release, holds)  # after the engine has stopped reading
-            current = partial(lease_current, self._client, self._settings.stream, tell=self._tell, bars=self._bars)
-            lease = await self._others.lease(current, holds, self._tell)
+            stack.push_async_callback(release, holds)  # after the engine has stopped reading
+            lease = await self._others.lease(self._choice.lease, holds, self._tell)
             try:
+                await self._choice.check(lease)
                 await finish(asyncio.to_thread(model_folder.fill, self._folder, lease.path))
                 files = await asyncio.to_thread(StartupFiles, self._folder)
-            except BadInputError as error:
-                raise _unfit(lease, error) from None
+            except (BadInputError, RecursionError) as error:
+                end = _End(f"version {lease.version} cannot be loaded: {error.args[0]}", refused=True)
             except OSError as error:
-                return _End(f"version {lease.version} could not be copied to {self._folder}: {error}")
-            self._tell(f"starting {command.kind} on version {lease.version}")
-            line = command.line(self._others.folder(self._folder), self._port)
-            own = self._processes.run(line, command.environment(), stop_s=STOP_S)
-            process = await stack.enter_async_context(self._others.beside(own, lease))
-            end = await _first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
-            self._tell(f"stopping {command.kind}: {end.why}")
+                end = _End(f"version {lease.version} could not be copied to {self._folder}: {error}")
+            else:
+                end = await self._run_on(lease, files, holds, stack)
+            if self._serving_since_s is None and not end.planned:
+                await self._choice.failed(self._failure(lease, end))
             return end
+
+    async def _run_on(
+        self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, stack: contextlib.AsyncExitStack
+    ) -> _End:
+        """Run the engine in `stack` until it has ended or has to be replaced."""
+        command = self._settings.command
+        self._tell(f"starting {command.kind} on version {lease.version}")
+        line = command.line(self._others.folder(self._folder), self._port)
+        own = self._processes.run(line, command.environment(), stop_s=STOP_S, tail=True)
+        process = await stack.enter_async_context(self._others.beside(own, lease))
+        end = await first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
+        self._tell(f"stopping {command.kind}: {end.why}")
+        if not (end.planned or end.refused) and (cause := end.cause or await process.cause(command.keys)):
+            is_fatal = end.code is not None and self._serving_since_s is None
+            cause = cause.replace(f"{self._folder}/", "")
+            end = replace(end, why=f"{end.why}{': ' if is_fatal else '; its last error was '}{cause}")
+        return end
+
+    def _failure(self, lease: AsyncLease, end: _End) -> Failure:
+        why = re.sub(r"^it\b", self._settings.command.kind, end.why)
+        return Failure(
+            version=version_of(lease),
+            why=why if end.refused else f"version {lease.version} cannot be loaded: {why}",
+            certain=end.refused,
+            hopeless=end.code in _HOPELESS,
+            unrunnable=end.code == keeper.CANNOT_RUN,
+        )
 
     async def _exit_of(self, process: Process) -> _End:
         code = await process.wait()
-        return _End(f"it {describe_exit(code)}", hopeless=code in _HOPELESS and self._serving_since_s is None)
+        return _End(f"it {describe_exit(code)}", code=code)
 
     async def _other_node(self) -> _End:
         end = await self._others.ended()
-        hopeless = end.code in _HOPELESS and self._serving_since_s is None
-        return _End(end.why, planned=end.code is None, hopeless=hopeless)
+        return _End(end.why, planned=end.code is None, code=end.code, cause=end.cause)
 
     async def _attend(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> _End:
         """Hand the engine to the gateway once it is up, and return when it has to be replaced."""
@@ -178,12 +216,20 @@ class EngineSupervisor:
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:
-            raise _unfit(lease, error) from None
-        await _release(holds)
+            return _End(error.args[0], refused=True, remedy=error.remedy)
+        self._choice.came_up(lease, files)
+        await self._note_served()  # a newer version may take the engine down again at once
+        await release(holds)
         if problem := self._updater.loader.plugin_problem:
             remedy = "install patchswarm in the engine's environment"
             _log.warning("every update will be a full reload", reason=problem, remedy=remedy)
-        return await _first(self._outdated(), self._hung())
+        return await first(self._outdated(), self._hung())
+
+    async def _note_served(self) -> Applied | None:
+        if served := self._updater.served:
+            self._serving_since_s = self._serving_since_s or time.monotonic()
+            await self._choice.served(served)
+        return served
 
     async def _wait_until_healthy(self) -> None:
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_HEALTH_S)) as session:
@@ -205,8 +251,7 @@ class EngineSupervisor:
                 fine_s = time.monotonic()
             elif time.monotonic() - fine_s > self._settings.hung_s:
                 return _End(f"it has served nothing for {format_duration(self._settings.hung_s)}: {trouble}")
-            if served := self._updater.served:
-                self._serving_since_s = self._serving_since_s or time.monotonic()
+            served = await self._note_served()
             if (text := f"serving version {served.version}" if served else trouble) not in {"", self._told}:
                 self._told = text
                 self._report(text)
@@ -224,25 +269,3 @@ class EngineSupervisor:
             self._next_progress_s = now_s + _PROGRESS_S
         if not (is_progress and self._bars):
             _log.info(text)
-
-
-def _unfit(lease: AsyncLease, error: DaemonError) -> EngineStartError:
-    problem = f"no engine can start on version {lease.version} of {lease.info.stream}: {error.args[0]}"
-    return EngineStartError(problem, remedy=error.remedy)
-
-
-async def _release(holds: contextlib.AsyncExitStack) -> None:
-    with contextlib.suppress(LocalError):  # nothing that was read under the lease is served
-        await holds.aclose()
-
-
-async def _first(*works: Coroutine[Any, Any, T]) -> T:
-    """Return the result of the work that ends first, after the others have been cancelled."""
-    tasks = [asyncio.create_task(work) for work in works]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    return next(task for task in tasks if task in done).result()

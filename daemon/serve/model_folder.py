@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import itertools
 import os
 import shutil
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_weights, matches
@@ -46,8 +48,32 @@ def fill(folder: Path, slot: Path) -> None:
     if wrapped := next(filter(tensor_names.is_wrapped, tensor_names.read_tensors(slot)[0]), None):
         raise BadInputError(f"the name {wrapped!r} comes from a training wrapper", remedy="publish it again")
     shutil.rmtree(folder, ignore_errors=True)
-    for source in slot.rglob("*"):
-        name = source.relative_to(slot).as_posix()
-        if source.is_file() and not matches(name, (".patchswarm-*", *TRAINING_STATE)):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (os.symlink if is_weights(name) else shutil.copyfile)(source, folder / name)
+    for name in _names(slot):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (os.symlink if is_weights(name) else shutil.copyfile)(slot / name, folder / name)
+
+
+@dataclass(frozen=True)
+class Survey:
+    """What decides whether an engine starts on a version, apart from the values of its weights."""
+
+    fingerprint: str
+    """Equal for versions with the same small files and the same tensor names, shapes and dtypes."""
+    shapes: tensor_names.Shapes
+
+
+def survey(slot: Path) -> Survey:
+    """Read a version's small files and headers. What cannot be read is left out, and `fill` reports it."""
+    digest, shapes = hashlib.sha256(), {}
+    with contextlib.suppress(BadInputError, OSError):
+        for name in itertools.filterfalse(is_weights, _names(slot)):
+            with (slot / name).open("rb") as file:
+                digest.update(os.fsencode(name) + hashlib.file_digest(file, "sha256").digest())
+        shapes, dtypes = tensor_names.read_tensors(slot)
+        digest.update(repr((shapes, dtypes)).encode())
+    return Survey(digest.hexdigest(), shapes)
+
+
+def _names(slot: Path) -> list[str]:
+    names = (path.relative_to(slot).as_posix() for path in slot.rglob("*") if path.is_file())
+    return sorted(name for name in names if not matches(name, (".patchswarm-*", *TRAINING_STATE)))

@@ -8,11 +8,12 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import IO, Final
 
 from ..runtime.threads import finish
 from . import keeper
+from .engine_output import Tail, find_cause
 
 _POLL_S: Final = 0.1
 _FOR_SERVE_ONLY: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")
@@ -40,6 +41,20 @@ class Process:
 
     def __init__(self, child: subprocess.Popen[bytes]) -> None:
         self._keeper = child
+        self._tail = Tail(child.stdout, child.stderr) if child.stdout and child.stderr else None
+
+    async def cause(self, secrets: Iterable[str] = ()) -> str:
+        """Return the error line in the output of a command that was run with `tail`, or ""."""
+        if self._tail is None:
+            return ""
+        if self._keeper.poll() is not None:
+            await self.drain()
+        return await asyncio.to_thread(find_cause, self._tail.text(), secrets)
+
+    async def drain(self) -> None:
+        """Pass on the last output of a command that has ended."""
+        if self._tail is not None:
+            await asyncio.to_thread(self._tail.drain)
 
     def reload(self) -> None:
         """Send it SIGHUP."""
@@ -69,27 +84,40 @@ class Processes:
 
     @contextlib.asynccontextmanager
     async def run(
-        self, command: Sequence[str], environment: Mapping[str, str], *, stop_s: float, stdout: IO[bytes] | None = None
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        stop_s: float,
+        stdout: IO[bytes] | None = None,
+        stderr: IO[bytes] | None = None,
+        tail: bool = False,
     ) -> AsyncIterator[Process]:
-        """Run a command during the context. Leaving sends it SIGTERM, and SIGKILL after `stop_s`."""
+        """Run a command during the context. Leaving sends it SIGTERM, and SIGKILL after `stop_s`.
+
+        With `tail`, its output passes through this process, which keeps the end of it for `Process.cause`.
+        """
         child = subprocess.Popen(  # noqa: S603, ASYNC220 -- the event loop's own child watcher would race with `_end`
             [sys.executable, "-I", "-S", keeper.__file__, str(stop_s), *command],
-            env=environment,
+            env={"PYTHONUNBUFFERED": "1", **environment} if tail else environment,
             stdin=subprocess.PIPE,
-            stdout=stdout,
+            stdout=subprocess.PIPE if tail else stdout,
+            stderr=subprocess.PIPE if tail else stderr,
             start_new_session=True,  # Ctrl-C must reach only this process, which stops its children in order
         )
         self._spared.add(child.pid)
+        process = Process(child)
         try:
-            yield Process(child)
+            yield process
         finally:
-            await finish(self._end(child))
+            await finish(self._end(child, process))
 
-    async def _end(self, child: subprocess.Popen[bytes]) -> None:
+    async def _end(self, child: subprocess.Popen[bytes], process: Process) -> None:
         child.terminate()
-        code = await Process(child).wait()
+        code = await process.wait()
         self._spared.discard(child.pid)
         assert child.stdin is not None
         child.stdin.close()
         while code < 0 and keeper.kill_children(self._spared):  # noqa: ASYNC110 -- as above
             await asyncio.sleep(_POLL_S / 10)
+        await process.drain()

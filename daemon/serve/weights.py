@@ -11,7 +11,7 @@ from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
-from ..client.schemas import StreamStatus
+from ..client.schemas import StreamState, StreamStatus
 from ..config.units import format_size
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
@@ -21,6 +21,11 @@ _POLL_S: Final = 0.25
 _HEAR_S: Final = 5.0
 """How long a daemon that has just started gets to learn that its version is old."""
 _STALLED_S: Final = 60.0
+_DOING: Final = {
+    StreamState.FETCHING: "fetching",
+    StreamState.REBUILDING: "rebuilding",
+    StreamState.VERIFYING: "verifying",
+}
 
 
 async def lease_current(
@@ -61,6 +66,12 @@ async def lease_current(
             await asyncio.sleep(_POLL_S)
 
 
+async def release(holds: contextlib.AsyncExitStack) -> None:
+    """Release leases, even if they were lost: nothing that was read under them is served."""
+    with contextlib.suppress(LocalError):
+        await holds.aclose()
+
+
 async def _other_streams(client: AsyncClient, stream: str) -> str:
     """Name the streams that exist, in case this one is misspelled."""
     with contextlib.suppress(LocalError):
@@ -97,6 +108,8 @@ def _describe(status: StreamStatus) -> str:
         return f"{verb} version {progress.version}: {amount}"
     if status.head is None:
         return f"waiting for the first version of stream {status.stream}"
-    return (
-        f"waiting for version {status.head.version}: {status.last_error.detail if status.last_error else status.state}"
-    )
+    if status.current and status.current.manifest == status.head.manifest:
+        return f"checking whether version {status.current.version} is still the latest"
+    if (doing := _DOING.get(status.state)) and not status.last_error:
+        return f"{doing} version {status.head.version}"
+    return f"waiting for version {status.head.version}" + (f": {status.last_error.detail}" if status.last_error else "")

@@ -2,7 +2,8 @@
 
 It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
 `--hold FILE`, it does not finish its start while that file exists. With a `--node-rank` above 0, it only prints the
-weights that it started on.
+weights that it started on. It also fails as the JSON in the file of `--fail FILE` says, or else the key `fail` in the
+model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none.
 """
 
 import argparse
@@ -12,6 +13,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
@@ -28,6 +30,18 @@ def install(prefix):
 
 def say(**event):
     print(json.dumps(event), flush=True)
+
+
+def fail_as_told(given):
+    config = Path(given.model_path or given.model, "config.json")
+    told = json.loads(config.read_text()).get("fail") if config.exists() else None
+    if told := json.loads(given.fail.read_text()) if given.fail and given.fail.exists() else told:
+        print(told.get("error", ""), file=sys.stderr, flush=True)
+        if "exit" not in told:
+            time.sleep(600)
+        if told["exit"] < 0:
+            os.kill(os.getpid(), -told["exit"])
+        os._exit(told["exit"])
 
 
 async def run(given):
@@ -85,11 +99,13 @@ if __name__ == "__main__":
     parser.add_argument("--node-rank", type=int, default=0)
     parser.add_argument("--exit", type=int)
     parser.add_argument("--hold", type=Path)
+    parser.add_argument("--fail", type=Path)
     arguments = parser.parse_known_args()[0]
     worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
     ours = ("PATCHSWARM", "NOTIFY", "WATCHDOG", "VLLM", "SGLANG")
     say(started=sys.argv[1:], worker=worker.pid, variables=sorted(name for name in os.environ if name.startswith(ours)))
     if arguments.exit is not None:
         os._exit(arguments.exit)
+    fail_as_told(arguments)
     asyncio.run(run(arguments))
     os._exit(0)

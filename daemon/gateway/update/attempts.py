@@ -1,7 +1,8 @@
 """Record how update attempts ended, and decide when the next one may start.
 
 Invariant: a failed attempt is repeated after a delay of at most `MAX_RETRY_S`. A version that the engine refused is
-not tried again until the engine restarts or its availability changes.
+not tried again until the engine restarts or its availability changes. One on which no engine could start stays refused
+until the engine's supervisor says otherwise.
 
 Locking: none, because no method awaits. The update task records outcomes, and the monitor clears the refusals.
 """
@@ -9,6 +10,8 @@ Locking: none, because no method awaits. The update task records outcomes, and t
 from __future__ import annotations
 
 import time
+from collections import ChainMap
+from collections.abc import MutableMapping
 from typing import Final
 
 import structlog
@@ -31,8 +34,12 @@ class Attempts:
         """The version of the running attempt, or of the last one if that did not succeed."""
         self.failure = ""
         """Why the last update failed, until one succeeds."""
-        self.refused: dict[str, str] = {}
-        """Why the engine cannot load a version, by manifest."""
+        self.failed_start: dict[str, str] = {}
+        """Why the engine did not start on a version, by manifest. Its supervisor keeps the latest one here."""
+        self.refused: MutableMapping[str, str] = ChainMap({}, self.failed_start)
+        """Why the engine cannot load a version, by manifest. Clearing it leaves `failed_start`."""
+        self.last_refused: dict[str, tuple[VersionInfo, str]] = {}
+        """By stream, the last version that this engine process refused, and why. It outlasts the process's death."""
         self._retry_at_s = 0.0
         self._retry_s = RETRY_S
 
@@ -42,9 +49,13 @@ class Attempts:
         return time.monotonic() >= self._retry_at_s
 
     def refusal(self, follower: Follower) -> str:
-        """Return why the newest version of a stream on this host was refused, or ""."""
+        """Return why the newest version of a stream on this host was refused, or "".
+
+        A start takes longer than a step, so one that failed is reported although newer versions have arrived since.
+        """
         newest = max(follower.held, key=lambda each: (each.epoch, each.version), default=None)
-        return "" if newest is None else self.refused.get(newest.manifest, "")
+        start = "" if follower.target.adapter else next(iter(self.failed_start.values()), "")
+        return start if newest is None else self.refused.get(newest.manifest, start)
 
     def succeeded(self) -> None:
         """Record a successful update."""
@@ -53,6 +64,7 @@ class Attempts:
     def refuse(self, version: VersionInfo, error: Exception) -> None:
         """Record that the engine cannot load a version."""
         self.failure = self.refused[version.manifest] = str(error)
+        self.last_refused[version.stream] = version, self.failure
         _log.error("version refused", stream=version.stream, version=version.version, reason=self.failure)
 
     def failed(self, version: VersionInfo, error: Exception, *, back_off: bool) -> None:
@@ -70,3 +82,4 @@ class Attempts:
         """Forget the failure and the refusals of the previous process, and allow an attempt at once."""
         self.failure, self.target, self._retry_at_s = "", None, 0.0
         self.refused.clear()
+        self.last_refused.clear()

@@ -1,0 +1,101 @@
+"""Pass a process's output on, and find in its last lines why it failed."""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import threading
+from collections.abc import Iterable
+from typing import IO, Final
+
+_TAIL_BYTES: Final = 256 << 10
+"""Each rank prints a traceback, and the engine's parent processes add theirs after the one with the cause."""
+_LINE_CHARACTERS: Final = 2000
+_CAUSE_CHARACTERS: Final = 400
+_DRAIN_S: Final = 1.0
+
+_ESCAPE: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+_PREFIX: Final = re.compile(r"^(\(\w[^)]* pid=\d+\) ?|\[rank\d+\]: ?|ERROR [\d: -]+\[[^\]]*\] ?|\[\d{4}-[^\]]*\] ?)*")
+_ERROR: Final = re.compile(r"(?:[\w.]+\.)?(\w*(?:Error|Exception)(?:: .*)?)|(?:[\w .-]+: )?((?i:error|fatal): .+)")
+_CONSEQUENCE: Final = re.compile(
+    r"See root cause above|initialization failed|died during init|EngineDeadError|Connection (closed|reset) by peer"
+    r"|^(EOF|BrokenPipe|Cancelled)Error"
+)
+"""What the other processes of an engine raise once one has failed."""
+
+
+class Tail:
+    """The end of one process's standard output and standard error, which go on to this process's own."""
+
+    def __init__(self, output: IO[bytes], errors: IO[bytes]) -> None:
+        self._kept, self._lock = bytearray(), threading.Lock()
+        # Threads, because a write blocks while nobody reads our output, and the gateway must go on.
+        self._threads = [
+            threading.Thread(target=self._copy, args=each, name="engine-output", daemon=True)
+            for each in ((output, 1), (errors, 2))
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def drain(self) -> None:
+        """Block briefly, until the last output of a process that has ended is passed on."""
+        for thread in self._threads:
+            thread.join(_DRAIN_S)
+
+    def text(self) -> str:
+        """Return what is kept."""
+        with self._lock:
+            return self._kept.decode(errors="replace")
+
+    def _copy(self, source: IO[bytes], target: int) -> None:
+        with source:
+            while data := os.read(source.fileno(), 1 << 16):
+                with self._lock:
+                    self._kept += data
+                    del self._kept[:-_TAIL_BYTES]
+                _write(target, data)
+
+
+def _write(target: int, data: bytes) -> None:
+    while data:
+        try:
+            data = data[os.write(target, data) :]
+        except BlockingIOError:
+            select.select([], [target], [])
+        except OSError:
+            return  # a closed pipe or a full disk for the log must not stop the engine
+
+
+def find_cause(output: str, secrets: Iterable[str] = ()) -> str:
+    """Return the error that ended an engine as one short, printable line without the `secrets`, or ""."""
+    for secret in filter(None, secrets):
+        output = output.replace(secret, "(hidden)")
+    lines = (_ESCAPE.sub("", line[:_LINE_CHARACTERS]) for line in re.split(r"[\r\n]", output))
+    bare = [text for line in lines if (text := _PREFIX.sub("", line).rstrip())]
+    errors = [
+        (number, found[1] or found[2])
+        for number, line in enumerate(bare)
+        if (found := _ERROR.fullmatch(line)) and not _was_survived(bare, number)
+    ]
+    if not errors:
+        return ""
+    number, cause = next((each for each in reversed(errors) if not _CONSEQUENCE.search(each[1])), errors[-1])
+    if re.search(r"validation errors? for \w+$", cause):  # pydantic has the reason in the next line
+        cause = "".join(bare[number + 1 : number + 2]).strip().removeprefix("Value error, ") or cause
+    if "tokeniz" not in cause.lower() and any("/tokenization_" in line for line in _frames_before(bare, number)):
+        cause = f"in the tokenizer: {cause}"
+    return "".join(each if each.isprintable() else "?" for each in " ".join(cause.split())[:_CAUSE_CHARACTERS])
+
+
+def _was_survived(lines: list[str], number: int) -> bool:
+    """Engines print the import errors of optional packages, and go on."""
+    is_import = lines[number].startswith(("ModuleNotFoundError", "ImportError"))
+    return is_import and any(line.startswith("INFO ") for line in lines[number:])
+
+
+def _frames_before(lines: list[str], number: int) -> Iterable[str]:
+    for line in reversed(lines[:number]):
+        if not line.startswith(" "):
+            return
+        yield line

@@ -1,0 +1,205 @@
+"""Choose the version for each start of the engine, and tell the gateway and the fleet of one that fails.
+
+`starts` decides. This module asks the daemon, reads the files, and waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Self
+
+import structlog
+
+from ..client.aio_client import AsyncClient, AsyncLease
+from ..client.errors import LocalError
+from ..engines import tensor_names
+from ..errors import BadInputError, reason
+from ..gateway.drivers.base import Load
+from ..gateway.update.loader import VersionRefusedError
+from ..gateway.update.serving import identity
+from ..gateway.update.startup_files import StartupFiles
+from ..gateway.update.supervised import SupervisedUpdater
+from ..gateway.version_policy import Applied
+from ..runtime.threads import first
+from .model_folder import Survey, survey
+from .older_copy import OlderCopy
+from .starts import Elsewhere, Failure, HostBrokenError, Starts
+from .weights import Bars, lease_current, release
+
+_log: Final = structlog.get_logger(__name__)
+_POLL_S: Final = 0.25
+
+
+def version_of(lease: AsyncLease) -> Applied:
+    """Return the fields by which the gate identifies a leased version."""
+    return Applied(lease.info.epoch, lease.version, lease.info.manifest, lease.info.label)
+
+
+class VersionChoice:
+    """Use it with `async with`. Each start calls `lease` and `check`, and then `failed`, or `came_up` and `served`."""
+
+    def __init__(
+        self,
+        starts: Starts,
+        client: AsyncClient,
+        stream: str,
+        updater: SupervisedUpdater,
+        copy: OlderCopy,
+        tell: Callable[[str, bool], None],
+        bars: Bars | None,
+        *,
+        falls_back: bool,
+    ) -> None:
+        self._starts, self._client, self._stream, self._updater = starts, client, stream, updater
+        self._copy, self._tell, self._bars, self._falls_back = copy, tell, bars, falls_back
+        self._survey = Survey("", {})
+        """Of the version that is being started."""
+        self._unproven: Applied | None = None
+        """The version on which the engine has come up, until it serves."""
+        self._last: tuple[StartupFiles, Survey] | None = None
+        """What the last engine came up on."""
+        self._next_vet, updater.loader.vet = updater.loader.vet, self._vet
+
+    async def __aenter__(self) -> Self:
+        await self._copy.remove()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._copy.remove()
+
+    async def lease(self, holds: contextlib.AsyncExitStack) -> AsyncLease:
+        """Lease the version to start on into `holds`, however long that takes. Raises HostBrokenError."""
+        starts, insists = self._starts, False
+        if refused := self._updater.attempts.last_refused.pop(self._stream, None):
+            starts.refused(identity(refused[0]), refused[1], time.monotonic())
+        while True:
+            lease = await lease_current(self._client, self._stream, holds, self._tell, self._bars)
+            version, failure = version_of(lease), starts.failure
+            if insists or not (failure and starts.avoids(version, await _fingerprint(lease.path), time.monotonic())):
+                return lease
+            await release(holds)
+            if not starts.blames_host:
+                self._report(failure)
+            found = await first(self._older(holds), self._await_unlike(version))
+            if found is None:
+                await release(holds)
+            elif not isinstance(found, str):
+                self._report(failure)
+                return found
+            elif starts.exhausted:
+                raise HostBrokenError
+            else:
+                insists = True
+                if version == failure.version and not starts.blames_host:
+                    self._tell(f"waiting for a newer version, because {found} and {failure.why}", False)
+                    await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
+
+    async def check(self, lease: AsyncLease) -> None:
+        """Look at the version that is about to start. Raises BadInputError if it cannot fit, and OSError."""
+        self._survey = await asyncio.to_thread(survey, lease.path)
+        if self._last and self._updater.loader.plugin_problem:  # SGLang would keep random values for a renamed tensor
+            files, last = self._last
+            problem = tensor_names.find_problem(self._survey.shapes, last.shapes, {})
+            if problem and not await asyncio.to_thread(files.change_in, lease.path):
+                raise BadInputError(problem)
+
+    async def failed(self, failure: Failure) -> None:
+        """Record a failed start, and report it as a refusal of the version unless it is the host's fault."""
+        failure, starts = replace(failure, fingerprint=self._survey.fingerprint), self._starts
+        starts.failed(failure, await self._ask_fleet(failure.version), time.monotonic())
+        if starts.failure is None or not starts.blames_host:
+            self._report(starts.failure)
+        if not starts.blames_host:
+            _log.error("version refused", stream=self._stream, version=failure.version.version, reason=failure.why)
+
+    def came_up(self, lease: AsyncLease, files: StartupFiles) -> None:
+        """Record that the gateway has taken the engine over."""
+        self._unproven, self._last = version_of(lease), (files, self._survey)
+        if self._starts.failure and self._starts.failure.version.order <= self._unproven.order:
+            self._report(None)
+
+    async def served(self, version: Applied) -> None:
+        """Record that the engine serves a version."""
+        if self._unproven is not None:
+            self._starts.started(self._unproven, self._survey.fingerprint, time.monotonic())
+            self._unproven = None
+        self._starts.served(version)
+        if self._starts.failure is None:
+            self._report(None)
+        await self._copy.keep_only(version)
+
+    def _report(self, failure: Failure | None) -> None:
+        self._updater.attempts.failed_start.clear()
+        if failure is not None:
+            self._updater.attempts.failed_start[failure.version.manifest] = failure.why
+
+    async def _vet(self, load: Load) -> None:
+        """Keep the engine running when a trainer publishes step after step with the config that has failed."""
+        if (failure := self._starts.failure) and self._last:
+            path = Path(load.path)
+            with contextlib.suppress(OSError):  # the next check reports it
+                restarts = await asyncio.to_thread(self._last[0].change_in, path)
+                if restarts and self._starts.holds_back(load.applied, await _fingerprint(path), time.monotonic()):
+                    cause = failure.why.partition(" cannot be loaded: ")[2] or failure.why
+                    raise VersionRefusedError(f"version {load.applied.version} cannot be loaded: {cause}", remedy="")
+            if load.applied.order > failure.version.order:
+                self._report(None)
+        if self._next_vet:
+            await self._next_vet(load)
+
+    async def _older(self, holds: contextlib.AsyncExitStack) -> AsyncLease | str:
+        """Return the last good version's files, or why there are none."""
+        if not self._falls_back:
+            return "an engine on several nodes does not go back to an older one"
+        problems = []
+        for version in self._starts.fallbacks():
+            try:
+                return await self._copy.lease(version, holds, lambda text: self._tell(text, False))
+            except (LocalError, OSError) as error:
+                why = reason(error) if isinstance(error, OSError) else error.detail
+                problems.append(f"version {version.version} is not available ({why})")
+        return next(iter(problems), "no older one is known to work")
+
+    async def _await_other(self, seen: Applied) -> None:
+        """Wait until the host has another version as its current one."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            with contextlib.suppress(LocalError):
+                if (current := (await self._client.status(self._stream)).current) and current.manifest != seen.manifest:
+                    return
+
+    async def _await_unlike(self, seen: Applied) -> None:
+        """Wait for a version that differs from the failed one in more than its weights."""
+        while True:
+            await self._await_other(seen)
+            with contextlib.suppress(LocalError):
+                async with self._client.lease(self._stream, attached=True) as lease:
+                    seen = version_of(lease)
+                    if not self._starts.is_like_failed(seen, await _fingerprint(lease.path)):
+                        return
+
+    async def _ask_fleet(self, version: Applied) -> Elsewhere:
+        try:
+            hosts = (await self._client.fleet(self._stream)).hosts
+            known = [identity(each) for each in await self._client.versions(self._stream)]
+            own = (await self._client.node()).node
+        except LocalError:
+            return Elsewhere()
+        hosts = [host for host in hosts if host.online and host.epoch == version.epoch]
+        serving = {each.serving for host in hosts for each in host.gateways if each.ready and each.serving is not None}
+        older = [each for each in known if each.epoch == version.epoch and each.version < version.version]
+        return Elsewhere(
+            served=any(number >= version.version for number in serving),
+            refused=any(host.node != own and f"version {version.version} cannot" in host.problem for host in hosts),
+            older=next((each for each in older if each.version in serving), None),
+            previous=next(iter(older), None),
+        )
+
+
+async def _fingerprint(slot: Path) -> str:
+    return (await asyncio.to_thread(survey, slot)).fingerprint

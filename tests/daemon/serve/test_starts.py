@@ -1,0 +1,142 @@
+"""What follows a failed start, and which line of the engine's output is named as its cause."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus, VersionInfo
+from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.serve.engine_output import find_cause
+from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts
+from patchswarm.daemon.serve.weights import _describe
+
+V = [Applied(1, number, f"m{number}") for number in range(20)]
+
+
+def serving(*versions, max_starts=3):
+    starts = Starts(max_starts)
+    starts.started(V[versions[0]], "good", 0)
+    for number in versions:
+        starts.served(V[number])
+    return starts
+
+
+def fail(starts, number, fingerprint, why="it exited", elsewhere=None, now_s=0, **more):
+    starts.failed(Failure(version=V[number], why=why, fingerprint=fingerprint, **more), elsewhere or Elsewhere(), now_s)
+
+
+@pytest.mark.parametrize("more", [{}, {"hopeless": True}, {"certain": True}])
+@pytest.mark.parametrize("fingerprint", ["good", "new"])
+def test_versions_that_never_worked_do_not_use_up_the_hosts_starts(fingerprint, more):
+    starts = serving(1, max_starts=1)
+    for number in range(2, 20):
+        fail(starts, number, fingerprint, **more)
+        assert not starts.exhausted
+    assert starts.fallbacks() == [V[1]]
+
+
+def test_a_version_gets_two_tries_and_later_ones_at_growing_intervals():
+    starts = serving(1)
+    fail(starts, 2, "new")
+    assert not starts.avoids(V[2], "new", 0)
+    fail(starts, 2, "new")
+    assert [starts.avoids(V[2], "new", now_s) for now_s in (14, 15)] == [True, False]
+    fail(starts, 2, "new", now_s=15)
+    assert [starts.avoids(V[2], "new", now_s) for now_s in (44, 45)] == [True, False]
+    assert (starts.avoids(V[3], "new", 20), starts.avoids(V[3], "fixed", 20)) == (True, False)
+
+
+def test_a_serving_engine_is_never_stopped_for_the_failed_version_and_only_late_for_its_like():
+    starts = serving(1)
+    fail(starts, 2, "new", certain=True)
+    starts.started(V[1], "good", 100)
+    starts.served(V[1])
+    assert starts.holds_back(V[2], "new", 1e9)
+    assert [starts.holds_back(V[3], "new", 699), starts.holds_back(V[4], "new", 700)] == [True, False]
+    assert not starts.holds_back(V[4], "fixed", 101)
+    starts.served(V[4])
+    assert starts.failure is None
+
+
+def test_a_failure_on_the_older_version_too_clears_the_newer_one_and_counts_against_the_host():
+    starts = serving(1, max_starts=2)
+    for is_last in (False, True):
+        fail(starts, 2, "new", hopeless=True)
+        assert starts.avoids(V[2], "new", 0)
+        fail(starts, 1, "good")
+        assert (starts.avoids(V[2], "new", 0), starts.gives_up) == (False, is_last)
+
+
+def test_weights_that_crashed_the_engine_are_left_for_the_version_before_unless_others_serve_them():
+    starts = serving(1, 2, 3, max_starts=1)
+    fail(starts, 3, "good")
+    assert (starts.gives_up, starts.fallbacks()) == (False, [V[2], V[1]])
+    fail(starts, 3, "good", elsewhere=Elsewhere(served=True))
+    assert starts.gives_up
+
+
+@pytest.mark.parametrize(
+    ("why", "more", "blames_host"),
+    [
+        ("RuntimeError: No CUDA GPUs are available", {}, True),
+        ("AssertionError", {"elsewhere": Elsewhere(refused=True)}, False),
+        ("The checkpoint you are trying to load has model type `qwen9`", {}, False),
+        ("in the tokenizer: KeyError: 'added_tokens'", {}, False),
+        ("error: unrecognized arguments: --model_type x", {"hopeless": True}, True),
+    ],
+)
+def test_a_new_host_is_blamed_unless_something_points_at_the_version(why, more, blames_host):
+    starts = Starts(1)
+    fail(starts, 1, "any", why, **more)
+    assert starts.exhausted == blames_host
+
+
+def test_a_new_host_restores_only_one_version_on_a_guess():
+    starts = Starts(5)
+    fail(starts, 5, "bad", certain=True, elsewhere=Elsewhere(previous=V[4]))
+    assert starts.fallbacks() == [V[4]]
+    fail(starts, 4, "bad", certain=True)
+    fail(starts, 6, "bad", certain=True, elsewhere=Elsewhere(previous=V[5]))
+    assert starts.fallbacks() == []
+    fail(starts, 7, "bad", certain=True, elsewhere=Elsewhere(older=V[2], previous=V[6]))
+    assert starts.fallbacks() == [V[2]]
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        (
+            "pydantic_core.ValidationError: 1 validation error for ModelConfig\n  Value error, No type `qwen9`.\n",
+            "No type `qwen9`.",
+        ),
+        (
+            (
+                "\x1b[0;36m(EngineCore pid=7)\x1b[0m ERROR 12-27 20:05 [core.py:9] torch.OutOfMemoryError: CUDA is full"
+                "\n(APIServer pid=5) RuntimeError: Engine core initialization failed. See root cause above.\n"
+            ),
+            "OutOfMemoryError: CUDA is full",
+        ),
+        (
+            'Traceback:\n  File "/x/tokenization_auto.py", line 1\n    load()\njson.JSONDecodeError: Expecting value\n',
+            "in the tokenizer: JSONDecodeError: Expecting value",
+        ),
+        ("usage: vllm\nvllm serve: error: unrecognized arguments: --x\n", "error: unrecognized arguments: --x"),
+        ("ModuleNotFoundError: No module named 'torchcodec'\n(APIServer pid=5) INFO 12-27 loading\n", ""),
+        ("ValueError: the key s3cret \u202e\x00 is wrong", "ValueError: the key (hidden) ?? is wrong"),
+    ],
+)
+def test_the_cause_is_the_error_that_the_others_follow_from(output, cause):
+    assert find_cause(output, ["s3cret"]) == cause
+
+
+@given(st.text(), st.integers(1, 1000))
+def test_a_cause_is_one_short_printable_line(text, times):
+    cause = find_cause(f"ValueError: {text * times}")
+    assert (cause.isprintable(), len(cause) <= 400) == (True, True)
+
+
+def test_a_host_that_has_the_latest_version_does_not_claim_to_wait_for_it():
+    held = VersionInfo(stream="q", epoch=1, version=1, label="", manifest="m", size_bytes=1, proven=True)
+    head = HeadInfo(epoch=1, version=1, manifest="m")
+    status = StreamStatus(stream="q", state=StreamState.CURRENT, current=held, head=head)
+    assert _describe(status) == "checking whether version 1 is still the latest"

@@ -1,0 +1,207 @@
+"""No version ends `patchswarm serve`. Real daemons, and a stand-in for the engine."""
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import signal
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from daemon.single import head_of, member_of
+from local_fleet import clean_environment
+from safetensors.numpy import save_file
+from support import stand_in_engine
+from support.serving import Serve
+
+from patchswarm import AsyncClient
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.client.errors import StorageFailedError
+from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.gateway.update.serving import identity
+from patchswarm.daemon.serve.older_copy import OlderCopy
+
+UNKNOWN = "ValueError: The checkpoint has model type `qwen9` but Transformers does not recognize it"
+GOOD = {"model_type": "qwen3"}
+BAD = {"model_type": "qwen9", "fail": {"exit": 1, "error": f"{UNKNOWN} \x07"}}
+
+
+class Cluster:
+    def __init__(self, root, head, member):
+        self.root, self.head, self.member, self.count = root, head, member, 0
+        self.fail = root / "fail"
+
+    async def publish(self, config=GOOD, tensor="embed", *, numbered=True):
+        """Unless they are `numbered`, versions differ only in their tensors, and the stand-in names them by slot."""
+        self.count += 1
+        folder = self.root / f"step-{self.count}"
+        folder.mkdir()
+        save_file({tensor: np.full(8, self.count, np.float32)}, folder / "model.safetensors")
+        if numbered:
+            (folder / "weights.txt").write_text(str(self.count))
+        if config is not None:
+            (folder / "config.json").write_text(json.dumps(config))
+        await self.head.publish("qwen", folder)
+
+    def serve(self, *options, node=None):
+        arguments = ["--stream", "qwen", "--engine-env", stand_in_engine.install(self.root / "env"), "--engine", "vllm"]
+        arguments += ["--home", self.root / "none", "--socket", (node or self.member).config.local.socket, *options]
+        environment = clean_environment() | {"HOME": str(self.root), "XDG_CACHE_HOME": str(self.root / "cache")}
+        return Serve(self.root, [*arguments, "--", "--fail", self.fail], environment)
+
+    async def command(self, *line):
+        where = ["--stream", "qwen", "--socket", str(self.head.config.local.socket)]
+        return (await asyncio.to_thread(CliRunner().invoke, main, [*line, *where])).output
+
+    async def fleet_says(self, text):
+        async with asyncio.timeout(60):
+            while text not in (said := await self.command("fleet")):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        return said
+
+    def copies(self):
+        return list(self.root.glob("cache/**/.*.older"))
+
+
+@contextlib.asynccontextmanager
+async def cluster_of(root, **storage):
+    async with head_of(root, min_interval_s=0.0) as head, member_of(head, root, **storage) as member:
+        yield Cluster(root, head, member)
+
+
+@pytest.fixture
+async def cluster(root):
+    async with cluster_of(root, slots=1) as made:
+        yield made
+
+
+def starts(serve):
+    lines = [json.loads(line)["message"] for line in serve.log.splitlines() if line.startswith("{")]
+    return [int(line.split()[-1]) for line in lines if line.startswith("starting vllm")]
+
+
+def crash(serve):
+    os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
+
+
+async def generated(serve):
+    status, answer = await serve.ask("/v1/completions", {"model": "qwen", "prompt": "a", "max_tokens": 1})
+    assert status == 200, answer
+    return int(answer["weight_version"]), int(answer["choices"][0]["text"])
+
+
+@pytest.mark.parametrize("rebuild", [pytest.param("each_step", marks=pytest.mark.extended), "on_demand"])
+async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_next_good_one(root, rebuild):
+    async with cluster_of(root, slots=1, rebuild=rebuild) as cluster, cluster.serve("--max-starts", "1") as serve:
+        await cluster.publish()
+        await serve.serving(1)
+        await cluster.publish(BAD, numbered=False)
+        await serve.serving(1, starts=2)
+        assert await generated(serve) == (1, 1)
+        cause = f"cannot be loaded: vllm exited with code 1: {UNKNOWN} ?"
+        await cluster.fleet_says(f"version 2 {cause}")
+        assert f"serving 1, version 2 {cause}" in await cluster.command("wait", "--timeout", "0")
+        assert (UNKNOWN in serve.log, len(cluster.copies())) == (True, 1)
+
+        await cluster.publish(BAD, numbered=False)
+        await cluster.fleet_says(f"version 3 {cause}")
+        assert (starts(serve), await generated(serve)) == ([1, 2, 2, 1], (1, 1))
+
+        crash(serve)
+        await serve.serving(1, starts=3)
+        assert (starts(serve), serve.log.count("restoring the files")) == ([1, 2, 2, 1, 1], 1)
+
+        await cluster.publish()
+        status = await serve.serving(4, starts=3)
+        assert (await generated(serve), status["streams"][0]["refusal"]) == ((4, 4), "")
+        await serve.until(lambda: not cluster.copies())
+
+
+@pytest.mark.extended
+async def test_after_a_crash_the_engine_does_not_start_on_a_version_that_it_had_refused(cluster):
+    await cluster.publish()
+    async with cluster.serve("--max-starts", "1") as serve:
+        await serve.serving(1)
+        await cluster.publish(tensor="renamed")
+        await cluster.fleet_says("version 2 cannot be loaded: it has the unknown tensor 'renamed'")
+        crash(serve)
+        await serve.serving(1, starts=2)
+        assert await generated(serve) == (1, 1)
+        await cluster.publish(tensor="renamed")
+        await cluster.fleet_says("version 3 cannot be loaded: it has the unknown tensor 'renamed'")
+        assert starts(serve) == [1, 1]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fail", "said"),
+    [
+        ({"exit": 2}, "vllm exited with code 2"),
+        ({"exit": -9}, "vllm was killed by SIGKILL"),
+        ({"error": "torch.OutOfMemoryError: CUDA out of memory"}, "within 8 s; its last error was OutOfMemoryError"),
+    ],
+)
+async def test_other_failures_on_a_new_version_do_not_end_the_command_either(root, fail, said):
+    async with cluster_of(root, slots=2) as cluster:
+        await cluster.publish()
+        async with cluster.serve("--max-starts", "3", "--start-timeout", "8s") as serve:
+            await serve.serving(1)
+            await cluster.publish({"model_type": "large", "fail": fail})
+            await cluster.fleet_says(said)
+            await serve.serving(1, starts=2)
+            assert await generated(serve) == (1, 1)
+
+
+async def test_a_new_host_waits_while_no_version_fits_and_starts_on_the_first_that_does(cluster):
+    await cluster.publish(None)
+    async with cluster.serve("--max-starts", "1") as serve:
+        await cluster.fleet_says("version 1 cannot be loaded: it has no config.json")
+        await serve.until(lambda: "waiting for a newer version" in serve.log)
+        assert "has no config.json" in (await serve.ask("/health"))[1]["reasons"][0]
+        await cluster.publish(tensor="_orig_mod.embed")
+        await cluster.fleet_says("version 2 cannot be loaded: the name '_orig_mod.embed' comes from a training wrapper")
+        await cluster.publish()
+        assert (await serve.serving(3))["streams"][0]["refusal"] == ""
+        assert (starts(serve), await generated(serve)) == ([3], (3, 3))
+
+
+@pytest.mark.extended
+async def test_a_new_host_serves_what_the_others_serve_while_the_bad_version_is_current(cluster):
+    odd = {"model_type": "odd", "fail": {"exit": 1, "error": "AssertionError"}}
+    await cluster.publish()
+    async with cluster.serve() as old:
+        await old.serving(1)
+        await cluster.publish(odd)
+        await cluster.publish(odd)
+        await old.until(lambda: 3 in starts(old))
+        await old.serving(1, starts=2)
+        await cluster.fleet_says("version 3 cannot be loaded")
+        async with cluster.serve("--max-starts", "1", node=cluster.head) as new:
+            await new.serving(1)
+            assert (starts(new), await generated(new)) == ([3, 3, 1], (1, 1))
+
+
+@pytest.mark.extended
+async def test_a_host_that_fails_on_the_last_good_version_too_is_broken(cluster):
+    await cluster.publish()
+    async with cluster.serve("--max-starts", "2") as serve:
+        await serve.serving(1)
+        cluster.fail.write_text(json.dumps({"exit": 1, "error": "RuntimeError: No CUDA GPUs are available"}))
+        await cluster.publish({"model_type": "new"})
+        assert await serve.ended() == Exit.ENGINE
+    assert "2 times in a row: it exited with code 1: RuntimeError: No CUDA GPUs are available" in serve.log
+    assert (starts(serve), cluster.copies()) == ([1, 2, 2, 1, 2, 1], [])
+
+
+async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatch):
+    for _ in range(2):
+        await cluster.publish()
+    await cluster.member.committed("qwen", 2)
+    async with AsyncClient(cluster.member.config.local.socket) as client, contextlib.AsyncExitStack() as holds:
+        oldest = (await client.versions("qwen"))[-1]
+        usage = shutil.disk_usage(cluster.root)._replace(free=2 * oldest.size_bytes - 1)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        with pytest.raises(StorageFailedError, match=r"restoring it needs \d+ B, and .* has \d+ B free"):
+            await OlderCopy(None, client, "qwen", cluster.root / "qwen.0").lease(identity(oldest), holds, print)
