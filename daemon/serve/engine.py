@@ -204,9 +204,11 @@ class EngineSupervisor:
 
     async def _attend(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> _End:
         """Hand the engine to the gateway once it is up, and return when it has to be replaced."""
+        began_s = time.monotonic()
         try:
             async with asyncio.timeout(self._settings.start_timeout_s):
                 await self._wait_until_healthy()
+                self._updater.limits.measured(time.monotonic() - began_s)
                 await self._updater.engine_started(lease, files, holds, path=self._updater.context.group.path_of(lease))
         except TimeoutError:
             return _End(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from ...protocol.backoff import doubled
@@ -21,9 +21,6 @@ _TRIES: Final = 2
 """Failed starts on a version before the host turns to an older one."""
 _RETRY_S: Final = 15.0
 _MAX_RETRY_S: Final = 600.0
-_HOLD_S: Final = 600.0
-"""How long an engine on an older version is not stopped for versions that are like the one that failed."""
-_MAX_HOLD_S: Final = 6 * 3600.0
 _ARGUMENTS: Final = re.compile(r"error: (argument |unrecognized arguments|ambiguous option|the following arguments)")
 _CHECKPOINT: Final = re.compile(
     r"model[ _]type|Model architectures|in the tokenizer:|config\.json|config file|SafetensorError|JSONDecodeError"
@@ -77,7 +74,9 @@ class Starts:
         self.host_failures = 0
         """Since the engine last served."""
         self._max_starts, self._hopeless = max_starts, False
-        self._tries = self._fallbacks = 0
+        self._tries = 0
+        self._fell_back = False
+        """An engine has come up on an older version since the last failure."""
         self._started: Applied | None = None
         self._fingerprint = ""
         self._good: deque[Applied] = deque(maxlen=2)
@@ -100,10 +99,9 @@ class Starts:
         """Record that an engine has come up on a version."""
         self._started, self._fingerprint = version, fingerprint
         if self.failure and self.failure.fingerprint and version.order < self.failure.version.order:
-            self.retry_at_s = now_s + doubled(_HOLD_S, self._fallbacks, _MAX_HOLD_S)
-            self._fallbacks += 1
+            self.retry_at_s, self._fell_back = now_s + _MAX_RETRY_S, True
         else:  # a version that was only refused in an update is the new engine's to judge
-            self.failure, self._fallbacks = None, 0
+            self.failure = None
 
     def served(self, version: Applied) -> None:
         """Record that the engine serves a version."""
@@ -111,7 +109,7 @@ class Starts:
         if version not in self._good:
             self._good.append(version)
         if self.failure and version.order >= self.failure.version.order:
-            self.failure, self._fallbacks = None, 0
+            self.failure = None
 
     def refused(self, version: Applied, why: str, now_s: float) -> None:
         """Record that the engine had refused an update to a version before it ended."""
@@ -139,22 +137,17 @@ class Starts:
             self._tries = self._tries if self.is_like_failed(failure.version, failure.fingerprint) else 0
             self._tries = max(self._tries + 1, _TRIES if is_final else 0)
             delay_s = doubled(_RETRY_S, self._tries - _TRIES, _MAX_RETRY_S) if self._tries >= _TRIES else 0.0
-            self.failure, self.retry_at_s = failure, now_s + delay_s
+            self.failure, self.retry_at_s, self._fell_back = failure, now_s + delay_s, False
             self._guess = elsewhere.older or self._guess or elsewhere.previous
 
     def avoids(self, version: Applied, fingerprint: str, now_s: float) -> bool:
-        """Return whether an older version is the better one to start on now."""
-        return now_s < self.retry_at_s and self.is_like_failed(version, fingerprint)
+        """Return whether an older version is the better one to start on now.
 
-    def holds_back(self, version: Applied, fingerprint: str, now_s: float) -> bool:
-        """Return whether an engine that serves must not be stopped for a version, which then counts as failed."""
-        if self.failure is None:
+        After a fallback, any newer version is tried, because `Turns` decides how often the engine is stopped for one.
+        """
+        if self.failure is None or now_s >= self.retry_at_s:
             return False
-        if version.order <= self.failure.version.order:
-            return True
-        if is_avoided := self.avoids(version, fingerprint, now_s):
-            self.failure = replace(self.failure, version=version)
-        return is_avoided
+        return version == self.failure.version if self._fell_back else self.is_like_failed(version, fingerprint)
 
     def fallbacks(self) -> list[Applied]:
         """Return the versions to try in place of the one that failed, the best first."""

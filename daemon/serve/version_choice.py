@@ -19,8 +19,6 @@ from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError
 from ..engines import tensor_names
 from ..errors import BadInputError, reason
-from ..gateway.drivers.base import Load
-from ..gateway.update.loader import VersionRefusedError
 from ..gateway.update.serving import identity
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
@@ -63,7 +61,6 @@ class VersionChoice:
         """The version on which the engine has come up, until it serves."""
         self._last: tuple[StartupFiles, Survey] | None = None
         """What the last engine came up on."""
-        self._next_vet, updater.loader.vet = updater.loader.vet, self._vet
 
     async def __aenter__(self) -> Self:
         await self._copy.remove()
@@ -89,7 +86,7 @@ class VersionChoice:
             if found is None:
                 await release(holds)
             elif not isinstance(found, str):
-                self._report(failure)
+                self._report(failure, version_of(found))
                 return found
             elif starts.exhausted:
                 raise HostBrokenError
@@ -133,24 +130,14 @@ class VersionChoice:
             self._report(None)
         await self._copy.keep_only(version)
 
-    def _report(self, failure: Failure | None) -> None:
-        self._updater.attempts.failed_start.clear()
+    def _report(self, failure: Failure | None, older: Applied | None = None) -> None:
+        """Refuse the failed version. An engine on an `older` one is not stopped for those in between either."""
+        refused = self._updater.attempts.failed_start
+        refused.clear()
         if failure is not None:
-            self._updater.attempts.failed_start[failure.version.manifest] = failure.why
-
-    async def _vet(self, load: Load) -> None:
-        """Keep the engine running when a trainer publishes step after step with the config that has failed."""
-        if (failure := self._starts.failure) and self._last:
-            path = Path(load.path)
-            with contextlib.suppress(OSError):  # the next check reports it
-                restarts = await asyncio.to_thread(self._last[0].change_in, path)
-                if restarts and self._starts.holds_back(load.applied, await _fingerprint(path), time.monotonic()):
-                    cause = failure.why.partition(" cannot be loaded: ")[2] or failure.why
-                    raise VersionRefusedError(f"version {load.applied.version} cannot be loaded: {cause}", remedy="")
-            if load.applied.order > failure.version.order:
-                self._report(None)
-        if self._next_vet:
-            await self._next_vet(load)
+            held = map(identity, self._updater.serving.model.held)
+            between = [each for each in held if older and older.order < each.order < failure.version.order]
+            refused |= {each.manifest: failure.why for each in (failure.version, *between)}
 
     async def _older(self, holds: contextlib.AsyncExitStack) -> AsyncLease | str:
         """Return the last good version's files, or why there are none."""

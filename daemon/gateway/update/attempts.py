@@ -35,7 +35,7 @@ class Attempts:
         self.failure = ""
         """Why the last update failed, until one succeeds."""
         self.failed_start: dict[str, str] = {}
-        """Why the engine did not start on a version, by manifest. Its supervisor keeps the latest one here."""
+        """Why the engine did not start on a version, by manifest. Only its supervisor changes this."""
         self.refused: MutableMapping[str, str] = ChainMap({}, self.failed_start)
         """Why the engine cannot load a version, by manifest. Clearing it leaves `failed_start`."""
         self.last_refused: dict[str, tuple[VersionInfo, str]] = {}

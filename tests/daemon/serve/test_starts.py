@@ -46,14 +46,15 @@ def test_a_version_gets_two_tries_and_later_ones_at_growing_intervals():
     assert (starts.avoids(V[3], "new", 20), starts.avoids(V[3], "fixed", 20)) == (True, False)
 
 
-def test_a_serving_engine_is_never_stopped_for_the_failed_version_and_only_late_for_its_like():
+def test_after_a_fallback_a_newer_version_gets_one_try_and_the_failed_one_gets_one_much_later():
     starts = serving(1)
     fail(starts, 2, "new", certain=True)
     starts.started(V[1], "good", 100)
     starts.served(V[1])
-    assert starts.holds_back(V[2], "new", 1e9)
-    assert [starts.holds_back(V[3], "new", 699), starts.holds_back(V[4], "new", 700)] == [True, False]
-    assert not starts.holds_back(V[4], "fixed", 101)
+    assert [starts.avoids(V[2], "new", now_s) for now_s in (699, 700)] == [True, False]
+    assert not starts.avoids(V[3], "new", 101)
+    fail(starts, 3, "new", now_s=101)
+    assert starts.avoids(V[4], "new", 102)
     starts.served(V[4])
     assert starts.failure is None
 

@@ -105,18 +105,22 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         assert f"serving 1, version 2 {cause}" in await cluster.command("wait", "--timeout", "0")
         assert (UNKNOWN in serve.log, len(cluster.copies())) == (True, 1)
 
-        await cluster.publish(BAD, numbered=False)
-        await cluster.fleet_says(f"version 3 {cause}")
-        assert (starts(serve), await generated(serve)) == ([1, 2, 2, 1], (1, 1))
-
         crash(serve)
         await serve.serving(1, starts=3)
         assert (starts(serve), serve.log.count("restoring the files")) == ([1, 2, 2, 1, 1], 1)
 
+        await cluster.publish(BAD, numbered=False)
+        await serve.serving(1, starts=4)
+        await cluster.fleet_says(f"version 3 {cause}")
+        await cluster.publish(BAD, numbered=False)
+        await serve.until(lambda: "version 4 needs a restart, and that failed here" in serve.log)
+        assert (starts(serve)[5:], await generated(serve)) == ([3, 1], (1, 1))
+
         await cluster.publish()
-        status = await serve.serving(4, starts=3)
-        assert (await generated(serve), status["streams"][0]["refusal"]) == ((4, 4), "")
+        await serve.serving(5, starts=4)
         await serve.until(lambda: not cluster.copies())
+        status = await serve.serving(5)
+        assert (await generated(serve), status["streams"][0]["refusal"]) == ((5, 5), "")
 
 
 @pytest.mark.extended
