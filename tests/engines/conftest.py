@@ -52,6 +52,10 @@ ARGUMENTS = {
     '--init-expert-location {"physical_to_logical_map":[[2,0,3,1,0,3],[1,3,3,2,0,2]]}',
     "sglang-moe-routing": "--enable-return-routed-experts",
     "sglang-tp2": "--tp-size 2",
+    "vllm-tp2-hanging": "--tensor-parallel-size 2",
+    "vllm-noplugin-tp2-hanging": "--tensor-parallel-size 2",
+    "sglang-tp2-hanging": "--tp-size 2",
+    "sglang-noplugin-tp2-hanging": "--tp-size 2",
     "vllm-requantizing": "",
     "vllm-caching": "",
     "vllm-ranks": "",
@@ -83,7 +87,7 @@ KERNELS = ("requantizing", "caching")
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
-NEED_ENGINES += ["test_on_demand.py"]
+NEED_ENGINES += ["test_on_demand.py", "test_hangs.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 
