@@ -299,6 +299,8 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
+        elif behind := self._serving.delay:
+            why = behind
         elif self._attempts.failure:
             why = f"the last update failed: {self._attempts.failure}"
         elif on_its_way is not None:

@@ -136,7 +136,12 @@ class Loader:
             raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
         if not self._no_plugin:
             loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True, keep=self.on_demand)
-            self._note(await self._finish(await self._engine.call_plugin(loaded)))
+            async with contextlib.AsyncExitStack() as pause:
+                if any(reply.starved for reply in inspected):  # vLLM lends its KV cache's memory only in a pause
+                    pause.push_async_callback(self._engine.resume)
+                    await self._engine.pause(idle=False)
+                replies = await self._engine.call_plugin(loaded)
+            self._note(await self._finish(replies))
         await self._label(load)
 
     @property
@@ -326,6 +331,7 @@ class Loader:
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool = False
     ) -> Plan:
         assert load.before is not None
+        limit_s = max(self._timeout_s, self._engine.limits.load_s if isinstance(self._engine, HttpEngine) else 0.0)
         command = Stage(
             attempt=uuid.uuid4().hex,
             socket=self._socket,
@@ -339,9 +345,9 @@ class Loader:
             after_doubts=after_doubts,
             keep=self.on_demand or relative,
             relative=relative,
+            timeout_s=limit_s,
         )
         began_s = read_s = time.monotonic()
-        limit_s = max(self._timeout_s, self._engine.limits.load_s if isinstance(self._engine, HttpEngine) else 0.0)
         while True:
             replies = await self._engine.call_plugin(command)
             if not any(reply.pending for reply in replies):

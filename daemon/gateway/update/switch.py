@@ -209,7 +209,8 @@ class VersionSwitch:
         cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
         order, watching = identity(version).order, asyncio.create_task(self._monitor.watch_drain())
         try:
-            async with self._gate.closed(version.stream, order, drain, drain_s=self.drain_s, cut=cut):
+            load_s = self._context.limits.load_s
+            async with self._gate.closed(version.stream, order, drain, drain_s=self.drain_s, cut=cut, load_s=load_s):
                 watching.cancel()
                 yield
         finally:

@@ -6,6 +6,7 @@ import pytest
 from daemon.single import until
 
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
+from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
 from patchswarm.daemon.gateway.drivers.limits import Limits, Work, work_of
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
@@ -103,9 +104,20 @@ async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_gateway,
     held = asyncio.create_task(gateway.generate(COMPLETE))
     await until(lambda: limits.loading_s > 0.5)
     assert (await gateway.ask("/health?held=ok")).status == 200
+    assert "new requests are held" in (await gateway.ask("/health")).json()["reasons"][0]
     limits.stall_s = 25.0
     end_slow_load(engine)
     assert (await held).json()["weight_version_start"] == 2
+
+
+async def test_a_router_gets_its_request_back_from_a_long_load(open_gateway, node, engine):
+    await node.commit(1)
+    gateway = await open_gateway(engine, load_timeout_s=60)
+    await gateway.at(1)
+    await begin_slow_load(node, engine)
+    answer = await gateway.ask(COMPLETE, {}, headers={ATTEMPTS_HEADER: "301"})
+    assert (answer.status, answer.json()["error"]["type"]) == (503, "UpdatePending")
+    end_slow_load(engine)
 
 
 async def test_calls_that_wait_behind_a_load_get_their_whole_limit_after_it():

@@ -1,0 +1,36 @@
+"""What the supervisor of an engine sees of its time limits, and the pause that a full GPU needs at its start."""
+
+import msgspec
+from daemon.gateway.test_supervised import host, weights  # noqa: F401
+from daemon.single import until
+
+
+async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stopped(host):  # noqa: F811
+    await host.publish(1)
+    await host.start(weights(1))
+    await host.hand_over()
+    host.vllm.silent_after = "Commit"
+    await host.publish(2)
+    await until(lambda: host.vllm.silent_after == "", 60)
+    assert host.updater.trouble == ""
+    host.updater.limits.stall_s = 0.2
+    await until(lambda: "--stall-timeout" in host.updater.trouble, 60)
+    host.updater.engine_stopped("it hangs")
+    await until(lambda: host.gateway.status().state == "error" and not host.updater.context.lock.locked(), 60)
+    assert host.vllm.count("/resume") == 0
+
+
+async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_cache(host):  # noqa: F811
+    await host.publish(1)
+    await host.start(weights(1))
+    handle, paused = host.vllm.workers[0].handle, {}
+
+    def starve(message):
+        paused[msgspec.json.decode(message)["type"]] = host.vllm.paused
+        return msgspec.structs.replace(handle(message), starved=True)
+
+    host.vllm.workers[0].handle = starve
+    await host.hand_over()
+    assert (paused["Inspect"], paused["Loaded"], host.vllm.paused) == (False, True, False)
+    assert dict(host.vllm.calls)["/pause"] == {"mode": "keep"}
+    assert await host.methods_until(1) == ["start"]
