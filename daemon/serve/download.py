@@ -26,8 +26,10 @@ def _download(repository: str, revision: str, stall_s: float) -> str:
     from huggingface_hub import constants, snapshot_download
 
     def snapshot(*, cached: bool) -> str:
-        options = {"revision": revision or None, "ignore_patterns": _OTHER_FORMATS, "local_files_only": cached}
-        return str(Path(snapshot_download(repository, **options)).absolute())
+        folder = snapshot_download(
+            repository, revision=revision or None, ignore_patterns=_OTHER_FORMATS, local_files_only=cached
+        )
+        return str(Path(folder).absolute())
 
     if not stall_s:
         return snapshot(cached=True)

@@ -127,13 +127,14 @@ class EngineSupervisor:
         failures, end = 0, _End("")
         async with self._choice:
             while not self._starts.gives_up:
+                self._serving_since_s = None
                 try:
                     end = await self._run_once()
                 except HostBrokenError:
                     break
                 if stopping.is_set():
                     return
-                since_s = self._serving_since_s
+                since_s: float | None = self._serving_since_s
                 if not (end.planned or self._starts.gives_up):
                     is_versions = since_s is None and not self._starts.blames_host  # `Starts` has its own delays
                     is_stable = since_s is not None and time.monotonic() - since_s > _STABLE_S
@@ -148,7 +149,6 @@ class EngineSupervisor:
         raise EngineStartError(f"{self._settings.command.kind} {failed}: {end.why}", remedy=end.remedy)
 
     async def _run_once(self) -> _End:
-        self._serving_since_s = None
         async with contextlib.AsyncExitStack() as stack:
             holds = contextlib.AsyncExitStack()
             stack.push_async_callback(release, holds)  # after the engine has stopped reading

@@ -64,7 +64,8 @@ class Survey:
 
 def survey(slot: Path) -> Survey:
     """Read a version's small files and headers. What cannot be read is left out, and `fill` reports it."""
-    digest, shapes = hashlib.sha256(), {}
+    digest = hashlib.sha256()
+    shapes: tensor_names.Shapes = {}
     with contextlib.suppress(BadInputError, OSError):
         for name in itertools.filterfalse(is_weights, _names(slot)):
             with (slot / name).open("rb") as file:

@@ -145,6 +145,8 @@ class Starts:
 
         After a fallback, any newer version is tried, because `Turns` decides how often the engine is stopped for one.
         """
+        if self.exhausted:
+            return True
         if self.failure is None or now_s >= self.retry_at_s:
             return False
         return version == self.failure.version if self._fell_back else self.is_like_failed(version, fingerprint)

@@ -167,7 +167,9 @@ class VersionChoice:
             with contextlib.suppress(LocalError):
                 async with self._client.lease(self._stream, attached=True) as lease:
                     seen = version_of(lease)
-                    if not self._starts.is_like_failed(seen, await _fingerprint(lease.path)):
+                    if not (
+                        self._starts.exhausted or self._starts.is_like_failed(seen, await _fingerprint(lease.path))
+                    ):
                         return
 
     async def _ask_fleet(self, version: Applied) -> Elsewhere:

@@ -65,7 +65,7 @@ def test_a_failure_on_the_older_version_too_clears_the_newer_one_and_counts_agai
         fail(starts, 2, "new", hopeless=True)
         assert starts.avoids(V[2], "new", 0)
         fail(starts, 1, "good")
-        assert (starts.avoids(V[2], "new", 0), starts.gives_up) == (False, is_last)
+        assert (starts.avoids(V[2], "new", 0), starts.gives_up) == (is_last, is_last)
 
 
 def test_weights_that_crashed_the_engine_are_left_for_the_version_before_unless_others_serve_them():
@@ -90,6 +90,7 @@ def test_a_new_host_is_blamed_unless_something_points_at_the_version(why, more, 
     starts = Starts(1)
     fail(starts, 1, "any", why, **more)
     assert starts.exhausted == blames_host
+    assert starts.avoids(V[2], "other", 1e9) == blames_host, "or a busy trainer would keep a broken host alive"
 
 
 def test_a_new_host_restores_only_one_version_on_a_guess():
