@@ -31,6 +31,7 @@ from .tracing import Field, Indices, Placement, as_integers, encode, model_tenso
 Checkpoint = Mapping[str, torch.Tensor]
 
 _log = logging.getLogger(__name__)
+_EXPERT: Final = re.compile(r"(?<=experts\.)\d+")
 _SAMPLE: Final = 256
 _BATCH: Final = 1 << 20
 
@@ -70,6 +71,7 @@ class Layout:
         self._model, self._repacker = model, repacker
         self._modules = defaultdict(torch.nn.Module, model.named_modules())  # a model may make up parameter names
         self._layout = formats_of(checkpoint)
+        self._attributes = {name.rpartition(".")[2] for name in self._layout}
         self._random = np.random.default_rng()
         loaded = {name: repacker.as_loaded(module) for name, module in self._modules.items()} if repacker else {}
         self._as_loaded = {name: own for name, own in loaded.items() if any(each.dim() > 1 for each in own.values())}
@@ -81,6 +83,7 @@ class Layout:
         self.trace = trace(model, checkpoint, {self._modules[name]: self._as_loaded[name] for name in self._reshaped})
         self._placements: dict[str, list[Placement]] = {}
         """The placements after post-processing, by the parameter that was loaded. Computed parameters have none."""
+        breathe()
         for each in self.trace.placements:
             self._placements.setdefault(each.parameter, []).append(each)
         self._parameters: dict[str, list[str]] = {}
@@ -215,6 +218,7 @@ class Layout:
         wanted = (set(modules) & self._as_loaded.keys() & self._parameters.keys()) - self._repackings.keys()
         if self._repacker is None or not wanted:
             return False
+        breathe()
         learned, live = self._repacker.learned, storages(self._model)
         for name in sorted(wanted):
             breathe()
@@ -341,9 +345,37 @@ class Layout:
         if direct != self.direct:
             self.direct = direct
             self.revision += 1
-        # A tensor without a placement usually belongs to another rank, but may fill a parameter in an untraced way.
-        self.repacked = self._layout.keys() - self.direct if unfilled else repacked
+        self.repacked = repacked | self._untraced(probed)
         self._reloads = self._group()
+
+    def _untraced(self, probed: Collection[str]) -> set[str]:
+        """Return the tensors without a placement that may fill a parameter in an untraced way.
+
+        The rest belong to other ranks: all if the trace explains every parameter, and else the other experts of each
+        layer whose own experts fill their parameters.
+        """
+        sources = self.trace.sources
+        gaps = {name for name in self.trace.unfilled if _module(name) not in probed and not self._is_built(name)}
+        if not gaps:
+            return set()
+        unplaced = self._layout.keys() - set().union(*sources.values())
+        experts: dict[str, bool] = {}
+        for parameter, tensors in sources.items():
+            breathe()
+            for name in map(_any_expert, tensors):
+                experts[name] = experts.get(name, True) and parameter not in gaps
+        return {name for name in unplaced if not experts.get(_any_expert(name))}
+
+    def _is_built(self, parameter: str) -> bool:
+        """Return whether a module's post-load hook makes this parameter, as MLA's does with absorbed projections."""
+        module, _, attribute = parameter.rpartition(".")
+        owner = self._modules[module]
+        return (
+            hasattr(owner, "process_weights_after_loading")
+            and parameter not in self.trace.sources
+            and not hasattr(getattr(owner, attribute, None), "weight_loader")
+            and attribute not in self._attributes
+        )
 
     def _group(self) -> dict[str, set[str]]:
         """Group the tensors by module, because engines post-process whole modules. A shared tensor joins two groups."""
@@ -367,7 +399,9 @@ class Layout:
         return {name: groups[name] for name in self.repacked}
 
     def _has_gaps(self, module: str) -> bool:
-        own = {f"{module}.{name}".lstrip(".") for name in self._as_loaded.get(module) or _own(self._modules[module])}
+        prefix, held = module and f"{module}.", _own(self._modules[module])
+        shared = {prefix + name for name in held} - self.formats.keys()  # the trace has them under another module
+        own = {prefix + name for name in self._as_loaded.get(module) or held} - shared
         return not (own <= self.trace.sources.keys() and own.isdisjoint(self.trace.unfilled))
 
     def _warn(self) -> None:
@@ -440,6 +474,10 @@ def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:
 def _layer(tensor: str) -> str:
     """Return a tensor's name up to its first number."""
     return re.split(r"(?<=\d)\.", tensor, maxsplit=1)[0]
+
+
+def _any_expert(tensor: str) -> str:
+    return _EXPERT.sub("", tensor)
 
 
 def _module(parameter: str) -> str:

@@ -12,8 +12,10 @@ import contextlib
 import itertools
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
+from functools import lru_cache
 from math import prod
+from operator import is_
 from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
@@ -28,6 +30,7 @@ from ..slices import breathe, due
 Indices = NDArray[np.int64]
 Parameters = Mapping[torch.nn.Module, Mapping[str, torch.Tensor]]
 _MAX_PASSES: Final = 64
+_is_dataclass: Final = lru_cache(4096)(is_dataclass)
 INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -187,6 +190,7 @@ def trace(model: Any, checkpoint: Mapping[str, torch.Tensor], as_loaded: Paramet
                     break
                 excluded |= {patterns[name] for name in recorder.suspects}
                 continue
+        breathe()
         return Trace(
             recorder.placements,
             {name for name in inputs if patterns[name] in excluded} | recorder.transformed,
@@ -338,30 +342,57 @@ def storage_id(tensor: torch.Tensor) -> int:
 
 
 class _State:
-    """A snapshot of what a loader can assign: module attributes, entries of their dicts, and `parameter.data`."""
+    """A snapshot of what a loader can assign: `parameter.data`, and the entries of the dicts that modules hold.
+
+    A trace swaps states at every pause. Only changed dicts are copied, as more would keep the garbage collector busy.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
-        tables = [vars(module) for module in model.modules()]
-        tables += [value for table in tables for value in table.values() if type(value) is dict]
-        self._tables = [(table, dict(table)) for table in tables]
-        self._data = [(tensor, tensor.data) for tensor in model.parameters()]
+        self._model = model
+        self._tables: dict[int, tuple[dict[Any, Any], dict[Any, Any]]] = {}
+        self._data: list[tuple[torch.Tensor, torch.Tensor]] = []
+
+    def save(self) -> None:
+        """Make the model's current state the snapshot."""
+        saved = self._tables
+        self._tables = {
+            id(table): known if (known := saved.get(id(table))) and _same(*known) else (table, dict(table))
+            for module in self._model.modules()
+            for table in _tables(module)
+        }
+        self._data = [(tensor, tensor.data) for tensor in self._model.parameters()]
 
     def restore(self) -> None:
-        for table, entries in self._tables:
-            table.clear()
-            table.update(entries)
+        for table, entries in self._tables.values():
+            if not _same(table, entries):
+                table.clear()
+                table.update(entries)
         for tensor, original in self._data:
             tensor.data = original
+
+
+def _tables(module: torch.nn.Module) -> Iterator[dict[Any, Any]]:
+    """Yield a module's dicts. SGLang's loaders keep halves of fused tensors in those of a dataclass, between calls."""
+    yield vars(module)
+    for value in vars(module).values():
+        if type(value) is dict:
+            yield value
+        elif _is_dataclass(type(value)):  # type: ignore[arg-type]
+            yield from (each for each in getattr(value, "__dict__", {}).values() if type(each) is dict)
+
+
+def _same(one: dict[Any, Any], other: dict[Any, Any]) -> bool:
+    return len(one) == len(other) and all(map(is_, one, other)) and all(map(is_, one.values(), other.values()))
 
 
 class _Sandbox:
     """Gives a model stand-in parameters while its loaders run, and undoes their assignments afterwards."""
 
     def __init__(self, model: torch.nn.Module, as_loaded: Parameters) -> None:
-        self._model, self._as_loaded = model, as_loaded
+        self._serving, self._loading, self._as_loaded = _State(model), _State(model), as_loaded
 
     def __enter__(self) -> Self:
-        self._serving = _State(self._model)
+        self._serving.save()
         for module, parameters in self._as_loaded.items():
             set_parameters(module, parameters)
         return self
@@ -371,13 +402,13 @@ class _Sandbox:
 
     def pause(self) -> None:
         """Restore the model so that the engine can generate, then put the loaders' assignments back."""
-        loading = _State(self._model)
+        self._loading.save()
         self._serving.restore()
         try:
             breathe()
         finally:
-            self._serving = _State(self._model)
-            loading.restore()
+            self._serving.save()
+            self._loading.restore()
 
 
 def set_parameters(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> None:
