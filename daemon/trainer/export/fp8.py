@@ -25,7 +25,7 @@ import torch
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
-from ..tensors.arrays import Spec
+from ..tensors.arrays import Spec, shared_spec
 from ..tensors.boxes import Box
 from ..tensors.description import SCALE, Export, Group, Quantization
 from .adapters import plain_modules
@@ -284,8 +284,8 @@ def _specs(export: Export, name: str, chosen: frozenset[str], block: int) -> Ite
                 remedy="pass it unquantized, in the shape that the model's configuration gives it",
             )
         grid = grid_of(spec.shape, block)
-        yield name, Spec(FP8, spec.shape, prod(spec.shape), 1)
-        yield name + SCALE, Spec("F32", grid, 4 * prod(grid), 4)
+        yield name, shared_spec(FP8, spec.shape, prod(spec.shape), 1)
+        yield name + SCALE, shared_spec("F32", grid, 4 * prod(grid), 4)
     else:
         yield name, spec
 

@@ -21,7 +21,11 @@ class Piece(NamedTuple):
 def merge_specs(by_rank: Iterable[Mapping[str, Spec]]) -> dict[str, Spec]:
     """Return all ranks' tensors. Raises BadTensorError if two ranks give one name different dtypes or shapes."""
     specs: dict[str, tuple[int, Spec]] = {}
+    merged: dict[int, object] = {}
     for rank, own in enumerate(by_rank):
+        if id(own) in merged:
+            continue
+        merged[id(own)] = own
         for name, spec in own.items():
             other, known = specs.setdefault(name, (rank, spec))
             if known != spec:

@@ -9,6 +9,7 @@ import contextlib
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ...errors import BadInputError, DaemonError
@@ -50,10 +51,13 @@ class RankGroup:
         """Leave the group. The other ranks' current phase then fails."""
         self._link.close()
 
-    def phase(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R]) -> R:
+    def phase(
+        self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R], shrink: Callable[[T], T] | None = None
+    ) -> R:
         """Call `work` on every rank, then `decide` on the root with the results. Every rank returns the decision.
 
         If either raises, all ranks do. Bad input keeps its class; anything else becomes a ShardedPublishError.
+        The root calls `shrink` on each result as it arrives, and keeps only what that returns.
         """
         cause: Exception | None = None
 
@@ -67,7 +71,7 @@ class RankGroup:
 
         own = attempt(work)
         if self.rank == self.root:
-            results, lost = self._collect(own, doing)
+            results, lost = self._collect(own, doing, lambda each: attempt(partial(shrink, each)) if shrink else each)
             errors = (each for each in results if isinstance(each, DaemonError))
             failure = lost or min(errors, key=lambda each: isinstance(each, PeerFailedError), default=None)
             outcome, broken = failure or attempt(lambda: decide(results)), lost is not None
@@ -81,9 +85,15 @@ class RankGroup:
         decision: R = outcome
         return decision
 
-    def scatter(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], Sequence[R]]) -> R:
+    def scatter(
+        self,
+        doing: str,
+        work: Callable[[], T],
+        decide: Callable[[list[T]], Sequence[R]],
+        shrink: Callable[[T], T] | None = None,
+    ) -> R:
         """Run a phase whose decision has an entry for each rank. Every rank returns its own."""
-        own: Any = self.phase(doing, work, lambda results: _Scattered(decide(results)))
+        own: Any = self.phase(doing, work, lambda results: _Scattered(decide(results)), shrink)
         decision: R = own
         return decision
 
@@ -99,13 +109,15 @@ class RankGroup:
         reason = error if isinstance(error, DaemonError) else f"{type(error).__name__}: {error}"
         return kind(f"nothing was published: rank {self.rank} on {socket.gethostname()} failed while {doing}: {reason}")
 
-    def _collect(self, own: object, doing: str) -> tuple[list[Any], DaemonError | None]:
+    def _collect(self, own: object, doing: str, keep: Callable[[Any], Any]) -> tuple[list[Any], DaemonError | None]:
         results, lost, deadline = [], [], time.monotonic() + self.timeout_s + _GRACE_S
         for rank in range(self.size):
             try:
-                results.append(own if rank == self.rank else self._link.receive(rank, deadline))
+                result = own if rank == self.rank else self._link.receive(rank, deadline)
             except RuntimeError:
                 lost.append(rank)
+            else:
+                results.append(result if isinstance(result, DaemonError) else keep(result))
         if not lost:
             return results, None
         # After a timeout gloo closes every connection, so only the first failure names the lost rank.

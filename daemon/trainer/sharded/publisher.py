@@ -36,7 +36,7 @@ from ..transport.checkpoint import plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .parts import Parts
-from .schedule import Inventory, Schedule, checkpoint_specs, schedules
+from .schedule import Inventory, Schedule, checkpoint_specs, schedules, share_specs
 from .sender import ALIGNMENT, Sender, SendPlan
 
 T = TypeVar("T")
@@ -342,7 +342,7 @@ class _Publish:
             self._check(specs, layout)
             return [_Plan(each, layout, any(each.on_device for each in inventories)) for each in scheduled]
 
-        plan = self._group.scatter("planning the checkpoint", offer, decide)
+        plan = self._group.scatter("planning the checkpoint", offer, decide, partial(share_specs, seen={}))
         plan = replace(plan, inputs=self._inputs(), specs=specs, generated=generated)
         if plan.schedule is None or not plan.layout:
             return plan

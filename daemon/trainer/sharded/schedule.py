@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby, pairwise
 from math import prod
 from typing import Final, NamedTuple
@@ -83,6 +83,12 @@ class Inventory:
     is_sharded: bool
     samples: Mapping[Cut, bytes] = field(default_factory=dict, compare=False)
     on_device: bool = False
+
+
+def share_specs(inventory: Inventory, seen: dict[int, Mapping[str, Spec]]) -> Inventory:
+    """Return an inventory that uses an earlier one's `specs` if they are equal. With FSDP, each rank lists them all."""
+    earlier = seen.setdefault(hash(tuple(inventory.specs)), inventory.specs)
+    return replace(inventory, specs=earlier) if earlier == inventory.specs else inventory
 
 
 def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:

@@ -10,6 +10,7 @@ import fnmatch
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import prod
 from typing import Any, Final
 
@@ -39,6 +40,10 @@ class Spec:
 
     def __str__(self) -> str:
         return f"{self.dtype} {list(self.shape)}"
+
+
+shared_spec: Final = lru_cache(4096)(Spec)
+"""Makes equal specs one object. A large model has few distinct ones, and each is then pickled and compared once."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -115,7 +120,7 @@ def planned_spec(name: str, tensor: Any, cast: Cast) -> Spec:
     size = prod(shape) * width
     if dtype == "F4":  # torch counts bytes of two values, safetensors counts values
         shape = (*shape[:-1], shape[-1] * 2) if shape else (2,)
-    return Spec(dtype, shape, size, width)
+    return shared_spec(dtype, shape, size, width)
 
 
 def identity(tensor: Any) -> object | None:
