@@ -6,6 +6,7 @@ from pathlib import Path
 
 import codec_data
 import pytest
+from benchmarks.models.catalog import MODELS, Model
 from support import tiny_runs
 
 pytestmark = [
@@ -60,3 +61,13 @@ def test_codec_beside_arc(tiny_model, monkeypatch, file):
     monkeypatch.setattr("benchmarks.codec_arc.WARM_UP_STEPS", 1)
     found = tiny_runs.run("benchmarks.codec", "--quick --only arc", file)["SmolLM2 step-2"]
     assert list(found["BF16"]) == ["patchswarm", "arc_v2", "arc_v3", "xor_zstd"]
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_an_expert_parallel_rank_reloads_no_experts(engine, monkeypatch, file):
+    narrow = {"hidden_size": 256, "vocab_size": 1024, "intermediate_size": 512, "n_routed_experts": 16}
+    monkeypatch.setitem(MODELS, "glm-5", Model(MODELS["glm-5"].settings | narrow | {"moe_intermediate_size": 256}, 2))
+    monkeypatch.setattr("benchmarks.models.__main__.isolate", lambda: None)  # its process group opens no socket
+    found = tiny_runs.run("benchmarks.models.__main__", f"--models glm-5 --only {engine} --layers 3", file)
+    module = "model.layers.self_attn." + {"vllm": "indexer.wk", "sglang": "kv_b_proj"}[engine]
+    assert found["models"]["glm-5"][engine]["reloaded"] == [f"{module}.weight", f"{module}.weight_scale_inv"]

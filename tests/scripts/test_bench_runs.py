@@ -124,6 +124,11 @@ def test_inside_an_engine(run, monkeypatch, part):
     assert {"pause at 1.0%, ms", "relative pause at 1.0%, ms"} <= found.keys()
 
 
+def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(start):
+    found = start("benchmarks.models", "--models gpt-oss-120b --only publish --layers 8")["models"]["gpt-oss-120b"]
+    assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
+
+
 def test_gateway(run, monkeypatch):
     monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
     assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4

@@ -15,6 +15,7 @@ from sglang.srt.layers.quantization import fp8_utils
 from sglang.srt.layers.rotary_embedding.factory import get_rope
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_loader import get_model
+from sglang.srt.model_loader.loader import DefaultModelLoader
 from sglang.srt.plugins.hook_registry import HookRegistry
 from sglang.srt.runtime_context import SpawnRanks, get_flags, publish
 from sglang.srt.server_args import PortArgs, ServerArgs
@@ -25,17 +26,43 @@ from patchswarm.daemon.engines.sglang.worker import SglangWorker
 LAYERS = "sglang.srt.layers"
 
 
-def prepare(folder):
+def prepare(folder, ranks=1):
     """Set up the process as a scheduler does, with any BF16 checkpoint."""
     sglang_plugin.register()
     HookRegistry.apply_hooks()
-    arguments = ServerArgs(model_path=str(folder), device="cpu", attention_backend="torch_native")
+    is_gpt_oss = "gpt_oss" in (folder / "config.json").read_text()  # its BF16 experts do not load with `ep_size`
+    attention, ep_size = ("triton", 1) if is_gpt_oss else ("torch_native", ranks)
+    arguments = ServerArgs(
+        model_path=str(folder), device="cpu", attention_backend=attention, tp_size=ranks, ep_size=ep_size
+    )
     arguments.resolve_once()
     publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=0, gpu_id=0))
     bootstrap.init_parallel_runtime(
         server_args=arguments, device="cpu", dist_port=PortArgs.init_new(arguments).nccl_port
     )
     bootstrap.init_layer_runtime(model_config=ModelConfig.from_server_args(arguments))
+
+
+@contextlib.contextmanager
+def one_rank():
+    """Leave out what needs the other ranks or a GPU, and fuse the indexer of sparse attention as on CUDA."""
+    with (
+        mock.patch("torch.cuda.get_device_capability", return_value=(9, 0)),
+        mock.patch(f"{LAYERS}.attention.dsa.dsa_indexer.Indexer._can_use_dsa_indexer_fusion", lambda *a: not a[-1]),
+        mock.patch("sglang.srt.distributed.bootstrap._bind_threads_if_cpu"),
+        mock.patch("sglang.srt.distributed.device_communicators.shm_broadcast.MessageQueue.create_from_process_group"),
+    ):
+        yield
+
+
+@contextlib.contextmanager
+def loading(weights):
+    """Load these tensors instead of a folder's inside the block, and only in this thread."""
+    with (
+        mock.patch.object(DefaultModelLoader, "_get_all_weights", return_value=weights),
+        mock.patch("sglang.srt.models.deepseek_common.deepseek_weight_loader.should_async_load", _nothing),
+    ):
+        yield
 
 
 @contextlib.contextmanager
@@ -73,10 +100,11 @@ def _runner(backend, config):
     return SimpleNamespace(runner_backend=backend, config=config)
 
 
-def start(folder):
+def start(folder, ranks=1):
     """Load a checkpoint, and return the plugin's worker for it."""
     config = ModelConfig(str(folder))
-    with mock.patch("torch.empty", torch.zeros):  # workspaces must not differ between two loads
+    empty = torch.zeros if ranks == 1 else torch.empty  # tests compare two loads, including their workspaces
+    with mock.patch("torch.empty", empty):
         model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
     arguments = SimpleNamespace(load_format="auto", model_path=str(folder))
     runner = SimpleNamespace(model=model, model_config=config, server_args=arguments, load_config=LoadConfig())

@@ -7,12 +7,14 @@ from unittest import mock
 
 import torch
 import vllm.v1.worker.cpu.shm  # noqa: F401 -- replaces calls to an accelerator
+from vllm import ModelRegistry
 from vllm.config import set_current_vllm_config
 from vllm.distributed import init_distributed_environment, initialize_model_parallel
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.kernels import linear
-from vllm.model_executor.model_loader import get_model
+from vllm.model_executor.model_loader import DefaultModelLoader, get_model
 from vllm.model_executor.model_loader.reload.inplace import reload_weights
+from vllm.platforms.cpu import CpuPlatform
 
 from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
@@ -20,6 +22,7 @@ from .gpu_libraries import pack_exponents
 
 LAYERS = "vllm.model_executor.layers"
 COMPRESSED = "quantization.compressed_tensors.compressed_tensors_moe.compressed_tensors_moe"
+SPARSE = "vllm.models.deepseek_v32.nvidia.model"
 CHOICES = {
     "bf16": ("unquantized", "UnquantizedMoeBackend", "fused_moe.unquantized_fused_moe_method", "unquantized"),
     "fp8": ("fp8", "Fp8MoeBackend", "quantization.fp8", "fp8"),
@@ -29,11 +32,36 @@ CHOICES = {
 """For each format: its oracle module, the backends' enum, the module that chooses, and the choosing function."""
 
 
-def prepare(folder):
+def prepare(folder, ranks=1):
     """Set up the process as a worker does, with any BF16 checkpoint."""
-    with set_current_vllm_config(_config(folder)):
-        init_distributed_environment(1, 0, (folder.parent / "rendezvous").as_uri(), 0, "gloo")
-        initialize_model_parallel()
+    with set_current_vllm_config(_config(folder, ranks)):
+        init_distributed_environment(ranks, 0, (folder.parent / "rendezvous").as_uri(), 0, "gloo")
+        initialize_model_parallel(ranks)
+
+
+@contextlib.contextmanager
+def one_rank():
+    """Leave out what needs the other ranks. Models with sparse attention get their CUDA class, on the dense backend."""
+    for name in ("DeepseekV32ForCausalLM", "GlmMoeDsaForCausalLM"):
+        ModelRegistry.register_model(name, importlib.import_module(SPARSE).DeepseekV32ForCausalLM)
+    state, choose = "vllm.distributed.parallel_state", CpuPlatform.get_attn_backend_cls
+
+    def dense(backend, attn_selector_config, **options):
+        return choose(backend, attn_selector_config._replace(use_sparse=False), **options)
+
+    with (
+        mock.patch.object(CpuPlatform, "get_attn_backend_cls", staticmethod(dense)),
+        mock.patch("vllm.v1.attention.backends.mla.cpu_mla.CPUMLAImpl.is_sparse", new=True),
+        mock.patch(f"{state}.in_the_same_node_as", lambda group, *_, **__: [True] * group.size()),
+        mock.patch("vllm.distributed.device_communicators.shm_broadcast.MessageQueue.create_from_process_group"),
+        mock.patch("vllm.distributed.device_communicators.cpu_communicator.CpuCommunicator"),
+    ):
+        yield
+
+
+def loading(weights):
+    """Load these tensors instead of a folder's inside the block."""
+    return mock.patch.object(DefaultModelLoader, "get_all_weights", return_value=weights)
 
 
 @contextlib.contextmanager
@@ -75,9 +103,9 @@ def _deepgemm(gpu):
     }
 
 
-def start(folder):
+def start(folder, ranks=1):
     """Load a checkpoint, and return the plugin's worker for it."""
-    config = _config(folder)
+    config = _config(folder, ranks)
     with set_current_vllm_config(config):
         model = get_model(vllm_config=config)
 
@@ -97,8 +125,9 @@ def start(folder):
     )
 
 
-def _config(folder):
+def _config(folder, ranks):
     arguments = EngineArgs(model=str(folder), enforce_eager=True, max_model_len=256, skip_tokenizer_init=True)
+    arguments.tensor_parallel_size, arguments.enable_expert_parallel = ranks, ranks > 1
     with mock.patch("vllm.config.model.ModelConfig._verify_quantization", _keep_quantization):
         return arguments.create_engine_config()
 

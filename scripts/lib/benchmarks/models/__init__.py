@@ -1,0 +1,1 @@
+"""Plan and trace the largest open models at full size, without their weights."""
