@@ -51,5 +51,9 @@ class _Pickler(pickle.Pickler):
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("pkgutil", "resolve_name"):
-            return lambda path: self.find_class(*path.split(":"))
+            return _resolve  # the memo keeps it, so a closure over `self` would keep all that was loaded in a cycle
         return super().find_class(_RECEIVED_AS.get(module, module), name)
+
+
+def _resolve(path: str) -> Any:
+    return _Unpickler(io.BytesIO()).find_class(*path.split(":"))

@@ -1,5 +1,8 @@
 """The leader's memory for a plan does not grow with the number of ranks that list the same tensors."""
 
+import gc
+import weakref
+
 import numpy as np
 import pytest
 
@@ -20,6 +23,14 @@ def test_equal_lists_of_tensors_are_kept_once():
     assert first.specs is second.specs
     assert len(set(map(id, first.specs.values()))) == 1
     assert checkpoint_specs([first, second]) == received(4).specs
+
+
+def test_a_dropped_message_does_not_wait_for_the_garbage_collector():
+    gc.disable()
+    try:
+        assert weakref.ref(received(4))() is None
+    finally:
+        gc.enable()
 
 
 def test_a_rank_with_other_shapes_is_still_named():
