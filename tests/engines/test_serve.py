@@ -1,5 +1,7 @@
 """`patchswarm serve` with a real engine. Loads are counted in the engine's own log."""
 
+import asyncio
+import json
 import os
 import re
 import shutil
@@ -11,6 +13,8 @@ from real_engines import models
 from real_engines.launch import serve_with
 from support.serving import Serve, alive, descendants
 
+from patchswarm import AsyncClient
+
 from .conftest import ARGUMENTS, output, probe
 
 SETUPS = ("served",)
@@ -18,6 +22,7 @@ LOADS = {
     "vllm": "Loading weights took|Reloading and processing weights took",
     "sglang": "Load weight begin|Update engine weights online from disk begin",
 }
+MISLEADING = ("command failed", ": current", "check that the engine is running")
 
 
 @pytest.mark.real_start
@@ -73,6 +78,7 @@ async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup,
         assert await generate(14) == fresh
         assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
         assert loads() == 3
+        assert [text for text in MISLEADING if text in serve.output + serve.log] == []
 
         _, parent, *workers = serve.keeper_of("--port")
         assert workers
@@ -83,6 +89,57 @@ async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup,
         everything = descendants(serve.process.pid)
         serve.process.kill()
         await serve.until(lambda: not alive(everything), running=False)
+
+
+@pytest.mark.real_start
+async def test_a_renamed_tensor_and_an_unknown_model_type_leave_the_last_good_version_served(setup, head, root):
+    kind = setup.split("-")[0]
+    first = models.write_model(root / "first")
+    tensors = {name.replace("o_proj", "out_proj"): each for name, each in models.read_tensors(first).items()}
+    renamed = models.write_variant(first, root / "renamed", tensors)
+    unknown = models.write_step(first, root / "unknown", seed=1)
+    config = json.loads((first / "config.json").read_text())
+    (unknown / "config.json").write_text(json.dumps(config | {"model_type": "qwen9", "architectures": ["Qwen9"]}))
+    arguments, environment = serve_with(kind, root)
+    environment["XDG_CACHE_HOME"] = str(root / "cache")
+
+    async def generate():
+        status, answer = await serve.ask("/v1/completions", probe(model="qwen"))
+        assert status == 200, answer
+        return answer["weight_version"], output(answer)
+
+    async def fleet_says(pattern):
+        async with asyncio.timeout(600), AsyncClient(head.config.local.socket) as client:
+            while not any(re.search(pattern, host.problem) for host in (await client.fleet("qwen")).hosts):  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+
+    outside = "--home", root / "none", "--stream", "qwen", "--max-starts", "1"
+    await head.publish("qwen", first)
+    async with (
+        member_of(head, root, slots=1, rebuild="on_demand") as member,
+        Serve(root, [*outside, "--socket", member.config.local.socket, *arguments], environment, 900) as serve,
+    ):
+        await serve.serving(1)
+        fresh = await generate()
+
+        await head.publish("qwen", renamed)
+        await fleet_says(r"version 2 cannot be loaded: .*(o|out)_proj")
+        os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
+        await serve.serving(1, starts=2)
+        assert await generate() == fresh
+        await fleet_says(r"version 2 cannot be loaded: .*(o|out)_proj")
+
+        await head.publish("qwen", unknown)
+        await fleet_says(rf"version 3 cannot be loaded: {kind} exited with code 1: .*model type `qwen9`")
+        await serve.serving(1, starts=3)
+        assert await generate() == fresh
+
+        await head.publish("qwen", models.write_step(first, root / "good", seed=2))
+        await serve.serving(4, starts=3)
+        version, text = await generate()
+        assert (version, text != fresh[1]) == ("4", True)
+        assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
+        assert re.findall(rf"starting {kind} on version (\d)", serve.log) == ["1", "1", "3", "3", "1"]
 
 
 class TestRepackedAndSharded:
