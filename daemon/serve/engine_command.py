@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import secrets
@@ -9,7 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -41,6 +42,17 @@ sys.exit(not (registered and importlib.util.find_spec("patchswarm.protocol.codec
 """
 """Succeeds in an environment whose plugin knows element sums. It imports neither the engine nor the plugin."""
 _PROBE_S: Final = 60.0
+_START_LIMIT: Final = {"vllm": "VLLM_ENGINE_READY_TIMEOUT_S", "sglang": "SGLANG_WARMUP_TIMEOUT"}
+"""The variables with which the engines end a start after ten minutes."""
+_NODE_LIMITS: Final = {
+    "vllm": ("distributed-timeout-seconds", "cpu-distributed-timeout-seconds"),
+    "sglang": ("dist-timeout",),
+}
+"""The options for how long a rank that has loaded waits for the others."""
+_MIN_LIMIT_S: Final = 1800
+"""The longest of those limits by default. None is lowered."""
+_MAX_LIMIT_S: Final = 2_000_000
+"""vLLM polls for a 32-bit number of milliseconds."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +66,8 @@ class EngineCommand:
     adapters: bool
     admin_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     placement: Placement = field(default_factory=Placement)
+    start_limit_s: int = 0
+    """Replaces the engine's own limit on a start, unless it is 0."""
 
     @classmethod
     def of(
@@ -72,6 +86,18 @@ class EngineCommand:
             added += ["--api-server-count", "0"] if given.keys() & {"api-server-count", "asc"} else []
         keys = given.get("api-key") or (os.environ.get("VLLM_API_KEY", "").split() if kind == "vllm" else [])
         return cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters, placement=placement)
+
+    def allowing(self, start_s: float) -> EngineCommand:
+        """Return the command with the engine's own time limits raised to `start_s`, except those that the user has set.
+
+        It blocks for a moment.
+        """
+        limit_s, given = min(math.ceil(max(start_s, _MIN_LIMIT_S)), _MAX_LIMIT_S), _options(self.arguments)
+        names = list(_NODE_LIMITS[self.kind]) if self.placement.count > 1 else []
+        if self.kind == "sglang" and not self.has_plugin():
+            names.append("watchdog-timeout")  # only the plugin feeds it during a pause
+        added = [word for name in names if name not in given for word in (f"--{name}", str(limit_s))]
+        return replace(self, arguments=(*self.arguments, *added), start_limit_s=limit_s)
 
     @property
     def keys(self) -> tuple[str, ...]:
@@ -107,7 +133,8 @@ class EngineCommand:
         else:
             added["VLLM_SERVER_DEV_MODE"] = "1"
             added |= {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"} if self.adapters else {}
-        return child_environment() | added
+        limits = {_START_LIMIT[self.kind]: str(self.start_limit_s)} if self.start_limit_s else {}
+        return limits | child_environment() | added
 
 
 def _interpreter(program: Path) -> Path:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from ...serve.main import GroupSettings
 
 _JOIN_WAIT_S: Final = 120.0
+_HUNG_STALLS: Final = 12
+"""An engine is restarted after this many times --stall-timeout. A kernel that compiles must not cost a whole start."""
 
 
 def _borrowed(command: click.Command, *, without: set[str], prefixed: frozenset[str] = frozenset()) -> list[Any]:
@@ -193,12 +195,12 @@ def serve(
             base=source,
             gateway=settings,
             engine=EngineSettings(
-                command=command,
+                command=command.allowing(start_timeout_s),
                 stream=stream,
                 port=engine_port,
                 max_starts=max_starts,
                 start_timeout_s=start_timeout_s,
-                hung_s=settings.load_timeout_s,
+                hung_s=_HUNG_STALLS * settings.stall_timeout_s,
             ),
             bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
             as_json=as_json,

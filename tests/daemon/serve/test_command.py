@@ -87,7 +87,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
             assert await generated(serve) == (1, 1)
             assert "local base matches" in serve.log
             (started,) = events(serve, "started")
-            assert started["variables"] == ["VLLM_SERVER_DEV_MODE"]
+            assert started["variables"] == ["VLLM_ENGINE_READY_TIMEOUT_S", "VLLM_SERVER_DEV_MODE"]
             assert started["started"][-6:-1] == ["--served-model-name", "qwen", "--host", "127.0.0.1", "--port"]
 
             os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
@@ -125,7 +125,7 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await serve.until(lambda: "waiting for the first version of stream qwen" in serve.log)
         await publish(head, root, 1)
         await serve.serving(1)
-        assert events(serve, "started")[0]["variables"] == ["SGLANG_ADMIN_API_KEY"]
+        assert events(serve, "started")[0]["variables"] == ["SGLANG_ADMIN_API_KEY", "SGLANG_WARMUP_TIMEOUT"]
 
         hold.touch()
         await publish(head, root, 2, {"rope_theta": 2})

@@ -246,3 +246,27 @@ def test_links_follow_the_slots_and_belong_to_one_engine(root, monkeypatch):
     own.root.symlink_to(root / "v2")
     with pytest.raises(InUseError, match="not a private folder"), links.reserve("qwen", "a"):
         pass
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "plugin", "added"),
+    [
+        ("vllm", "-tp 8", False, ""),
+        (
+            "vllm",
+            "-n 2 --master-addr a --distributed_timeout_seconds 9",
+            True,
+            "--cpu-distributed-timeout-seconds 7200",
+        ),
+        ("sglang", "--nnodes 2 --dist-init-addr a:1", True, "--dist-timeout 7200"),
+        ("sglang", "--tp 8", False, "--watchdog-timeout 7200"),
+    ],
+)
+def test_the_engines_own_time_limits_follow_the_start_timeout(root, monkeypatch, kind, arguments, plugin, added):
+    monkeypatch.setattr(EngineCommand, "has_plugin", lambda _: plugin)
+    variable = "VLLM_ENGINE_READY_TIMEOUT_S" if kind == "vllm" else "SGLANG_WARMUP_TIMEOUT"
+    plain = EngineCommand.of(kind, stand_in_engine.install(root), arguments.split(), name="qwen", adapters=False)
+    command = plain.allowing(7200)
+    assert (command.arguments, command.environment()[variable]) == ((*plain.arguments, *added.split()), "7200")
+    monkeypatch.setenv(variable, "5")
+    assert command.environment()[variable] == "5"
