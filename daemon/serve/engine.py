@@ -27,8 +27,8 @@ from ..gateway.version_policy import Applied
 from ..runtime.threads import finish, first
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
-from .nodes.others import OtherNodes
 from .older_copy import OlderCopy
+from .other_nodes import OtherNodes
 from .processes import Process, Processes, describe_exit
 from .starts import Failure, HostBrokenError, Starts
 from .version_choice import VersionChoice, version_of

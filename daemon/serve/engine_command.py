@@ -16,7 +16,7 @@ from typing import Final
 
 from ..engines.refused_options import REFUSED
 from ..errors import BadInputError, reason
-from .nodes.placement import Placement, is_on
+from .placement import Placement, is_on
 from .processes import child_environment
 
 HOST: Final = "127.0.0.1"

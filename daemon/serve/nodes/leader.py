@@ -29,11 +29,12 @@ from ...gateway.update.group_lease import Member
 from ...gateway.update.links import Links
 from ...gateway.update.updater import Updater
 from ...gateway.version_policy import Order as Version
+from ..other_nodes import FOLDER, NodeEnd, OtherNodes
+from ..placement import Placement
 from ..processes import Process, describe_exit
 from .credentials import Credentials, node_of
 from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
-from .others import FOLDER, NodeEnd, OtherNodes
-from .placement import Placement
+from .roster import Roster
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -117,7 +118,7 @@ class Leader(OtherNodes):
         self.count = placement.count - 1
         self.seats = tuple(Seat(rank) for rank in range(1, placement.count))
         self._placement, self._settings, self._credentials = placement, settings, credentials
-        self._links, self._client, self._grace_s = links, client, grace_s
+        self._links, self._roster, self._grace_s = links, Roster(client, credentials.node), grace_s
         self._order = Order()
         self._lives: dict[int, str] = {}
         """The members on which the version for the current start is held."""
@@ -142,7 +143,7 @@ class Leader(OtherNodes):
     async def _answer(self, request: web.Request) -> web.Response:
         node = node_of(request.get_extra_info("ssl_object"))
         answer: Order | Refusal
-        if not await self._credentials.is_member(node, self._client):
+        if not await self._roster.has(node):
             answer = Refusal("its daemon does not know this node yet, or this node was revoked")
         else:
             try:

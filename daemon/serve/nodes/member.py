@@ -29,11 +29,12 @@ from ...runtime.threads import finish
 from .. import model_folder
 from ..engine import STOP_S
 from ..engine_command import EngineCommand
+from ..other_nodes import FOLDER
 from ..processes import Processes, describe_exit
 from ..weights import _describe as describe
 from .credentials import Credentials, node_of
 from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
-from .others import FOLDER
+from .roster import Roster
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -77,6 +78,7 @@ class MemberNode:
             port=1,
             token=secrets.token_hex(32),
         )
+        self._roster = Roster(client, credentials.node)
         self._order = Order()
         self._problem = f"waiting for node 0 at {self._leader}"
         """Why this node is not in contact with the leader, or ""."""
@@ -164,7 +166,7 @@ class MemberNode:
         try:
             async with session.post(f"https://{self._leader}{PATH}", data=msgspec.json.encode(self._state)) as response:
                 assert isinstance(response, _Response)
-                if not await self._credentials.is_member(response.node, self._client):
+                if not await self._roster.has(response.node):
                     return Refusal("this node's daemon does not know that node yet, or it was revoked")
                 if (response.content_length or _ANSWER_BYTES) >= _ANSWER_BYTES:
                     return Refusal("it is no node of an engine")

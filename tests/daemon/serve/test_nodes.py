@@ -24,7 +24,7 @@ from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.daemon.serve.nodes.messages import PATH, Report
-from patchswarm.daemon.serve.nodes.placement import Placement
+from patchswarm.daemon.serve.placement import Placement
 
 from .test_command import REQUEST, events, generated, publish
 
@@ -177,7 +177,7 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         status, reason = await post(head.identity.client_tls())
         assert (status, reason.endswith("has this --node-rank")) == (409, True)
         assert await generated(first) == (1, 1)
-        assert weights(second) == [1]
+        await second.until(lambda: weights(second) == [1])
 
         revoked = Identity.load(Home.at(root / "n1"))
         line = ["revoke", revoked.node_id.hex(), "--home", str(head.home.root)]

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from ...config.units import parse_address, with_port
-from ...errors import BadInputError
+from ..config.units import parse_address, with_port
+from ..errors import BadInputError
 
 MAX_NODES: Final = 1024
 _OWN_SERVERS: Final = (

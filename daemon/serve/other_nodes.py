@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ...client.aio_client import AsyncLease
-from ..processes import Process
+from ..client.aio_client import AsyncLease
+from .processes import Process
 
 FOLDER: Final = "model"
 """The name of the link to a node's start folder."""

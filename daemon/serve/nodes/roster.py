@@ -1,0 +1,35 @@
+"""Ask the daemon which nodes are members. A certificate alone would also admit a node that was revoked."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from typing import Final
+
+from ...client.aio_client import AsyncClient
+from ...client.errors import LocalError
+
+_KNOWN_S: Final = 30.0
+"""How long a revocation may go unnoticed."""
+_UNKNOWN_S: Final = 1.0
+_ASK_S: Final = 1.0
+
+
+class Roster:
+    """The nodes that the daemon of the node `own` knows. While it is down, its last answer stands."""
+
+    def __init__(self, client: AsyncClient, own: str) -> None:
+        self._client, self._own = client, own
+        self._members = {own}
+        self._asked_s = -math.inf
+
+    async def has(self, node: str) -> bool:
+        """Return whether a node is a member."""
+        if time.monotonic() > self._asked_s + (_KNOWN_S if node in self._members else _UNKNOWN_S):
+            self._asked_s = time.monotonic()
+            with contextlib.suppress(LocalError, TimeoutError):
+                async with asyncio.timeout(_ASK_S):  # a daemon that hangs must not pass for a node that is gone
+                    self._members = {self._own, *(peer.node for peer in await self._client.peers())}
+        return node in self._members
