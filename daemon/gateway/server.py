@@ -444,7 +444,7 @@ def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy
     app[_HEALTH_HEADERS] = headers
 
     async def health(request: web.Request) -> web.StreamResponse:
-        reasons = status().faults if request.query.get("held") == "ok" else status().reasons
+        reasons = status().health(request.query)
         return web.json_response(
             {"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200, headers=headers
         )

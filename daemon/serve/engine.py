@@ -28,7 +28,7 @@ from ..runtime.threads import finish, first
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
 from .older_copy import OlderCopy
-from .other_nodes import OtherNodes
+from .other_nodes import NodeEnd, OtherNodes
 from .processes import Process, Processes, describe_exit
 from .starts import Failure, HostBrokenError, Starts
 from .version_choice import VersionChoice, version_of
@@ -71,7 +71,7 @@ class EngineSettings:
 
 @dataclass(frozen=True)
 class _End:
-    """Why one engine process is gone. `planned`: a version needed a new one."""
+    """Why one engine process is gone. `planned`: a version needed a new one, or a node has gone."""
 
     why: str
     planned: bool = False
@@ -81,6 +81,11 @@ class _End:
     refused: bool = False
     """A check found that the version does not fit, and `why` names the version."""
     remedy: str = EngineStartError.remedy
+    is_remote: bool = False
+
+    @classmethod
+    def of(cls, end: NodeEnd) -> _End:
+        return cls(end.why, planned=end.code is None, code=end.code, cause=end.cause, is_remote=True)
 
 
 @contextlib.contextmanager
@@ -119,7 +124,7 @@ class EngineSupervisor:
         self._starts = Starts(settings.max_starts)
         copy = OlderCopy(processes, client, settings.stream, folder)
         self._choice = VersionChoice(
-            self._starts, client, settings.stream, updater, copy, self._tell, bars, falls_back=not self._others.count
+            self._starts, client, settings.stream, updater, copy, self._tell, bars, self._others
         )
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -152,7 +157,7 @@ class EngineSupervisor:
         async with contextlib.AsyncExitStack() as stack:
             holds = contextlib.AsyncExitStack()
             stack.push_async_callback(release, holds)  # after the engine has stopped reading
-            lease = await self._others.lease(self._choice.lease, holds, self._tell)
+            lease = await self._choice.lease(holds)
             try:
                 await self._choice.check(lease)
                 await finish(asyncio.to_thread(model_folder.fill, self._folder, lease.path))
@@ -178,6 +183,8 @@ class EngineSupervisor:
         process = await stack.enter_async_context(self._others.beside(own, lease))
         end = await first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
         self._tell(f"stopping {command.kind}: {end.why}")
+        if not (end.planned or end.refused or end.is_remote) and (other := await self._others.suspect()):
+            end = _End.of(other) if other.code is None else end  # a rank fails when it loses another
         if not (end.planned or end.refused) and (cause := end.cause or await process.cause(command.keys)):
             is_fatal = end.code is not None and self._serving_since_s is None
             cause = cause.replace(f"{self._folder}/", "")
@@ -199,8 +206,7 @@ class EngineSupervisor:
         return _End(f"it {describe_exit(code)}", code=code)
 
     async def _other_node(self) -> _End:
-        end = await self._others.ended()
-        return _End(end.why, planned=end.code is None, code=end.code, cause=end.cause)
+        return _End.of(await self._others.ended())
 
     async def _attend(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> _End:
         """Hand the engine to the gateway once it is up, and return when it has to be replaced."""
@@ -209,7 +215,7 @@ class EngineSupervisor:
             async with asyncio.timeout(self._settings.start_timeout_s):
                 await self._wait_until_healthy()
                 self._updater.limits.measured(time.monotonic() - began_s)
-                await self._updater.engine_started(lease, files, holds, path=self._updater.context.group.path_of(lease))
+                await self._updater.engine_started(lease, files, holds)
         except TimeoutError:
             return _End(
                 f"it was not ready within {format_duration(self._settings.start_timeout_s)}",

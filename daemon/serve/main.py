@@ -146,6 +146,7 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
         updater = gateway.updater
         assert isinstance(updater, SupervisedUpdater)
         _log.info("gateway ready", listen=format_address(*gateway.address), engine_url=config.engine_url)
+        updater.turns.configure(config.restart_percent, settings.engine.start_timeout_s)
         if leader and settings.group:
             await host.stack.enter_async_context(leader.leading(settings.group.port, updater))
         host.start(gateway)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ..client.aio_client import AsyncLease
+from ..client.aio_client import AsyncClient, AsyncLease
+from ..client.schemas import VersionInfo
+from ..gateway.version_policy import Order
 from .processes import Process
 
 FOLDER: Final = "model"
@@ -33,15 +33,14 @@ class OtherNodes:
 
     count = 0
 
-    async def lease(
-        self,
-        current: Callable[[contextlib.AsyncExitStack], Awaitable[AsyncLease]],
-        holds: contextlib.AsyncExitStack,
-        tell: Callable[[str, bool], None],
-    ) -> AsyncLease:
-        """Lease one version on all nodes into `holds`, however long that takes. `current` leases it on this one."""
-        del tell
-        return await current(holds)
+    def awaited(self, version: Order) -> tuple[str, bool] | None:
+        """Name a node that is absent or lacks this version, and say whether that text is a figure of progress."""
+        del version
+        return None
+
+    def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
+        """Return a context that leases the current version on all nodes. It raises LocalError."""
+        return client.lease(version.stream, version.version if version.on_demand else None, attached=True)
 
     def folder(self, own: Path) -> Path:
         """Return the path under which every node finds its start folder."""

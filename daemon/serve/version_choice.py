@@ -26,6 +26,7 @@ from ..gateway.version_policy import Applied
 from ..runtime.threads import first
 from .model_folder import Survey, survey
 from .older_copy import OlderCopy
+from .other_nodes import OtherNodes
 from .starts import Elsewhere, Failure, HostBrokenError, Starts
 from .weights import Bars, lease_current, release
 
@@ -50,11 +51,10 @@ class VersionChoice:
         copy: OlderCopy,
         tell: Callable[[str, bool], None],
         bars: Bars | None,
-        *,
-        falls_back: bool,
+        others: OtherNodes,
     ) -> None:
         self._starts, self._client, self._stream, self._updater = starts, client, stream, updater
-        self._copy, self._tell, self._bars, self._falls_back = copy, tell, bars, falls_back
+        self._copy, self._tell, self._bars, self._others = copy, tell, bars, others
         self._survey = Survey("", {})
         """Of the version that is being started."""
         self._unproven: Applied | None = None
@@ -75,7 +75,7 @@ class VersionChoice:
         if refused := self._updater.attempts.last_refused.pop(self._stream, None):
             starts.refused(identity(refused[0]), refused[1], time.monotonic())
         while True:
-            lease = await lease_current(self._client, self._stream, holds, self._tell, self._bars)
+            lease = await lease_current(self._client, self._stream, holds, self._tell, self._bars, self._others)
             version, failure = version_of(lease), starts.failure
             if insists or not (failure and starts.avoids(version, await _fingerprint(lease.path), time.monotonic())):
                 return lease
@@ -141,7 +141,7 @@ class VersionChoice:
 
     async def _older(self, holds: contextlib.AsyncExitStack) -> AsyncLease | str:
         """Return the last good version's files, or why there are none."""
-        if not self._falls_back:
+        if self._others.count:
             return "an engine on several nodes does not go back to an older one"
         problems = []
         for version in self._starts.fallbacks():

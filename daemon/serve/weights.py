@@ -13,6 +13,7 @@ from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
 from ..client.schemas import StreamState, StreamStatus
 from ..config.units import format_size
+from .other_nodes import OtherNodes
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens a display that takes a stage's name, the bytes done and the bytes in all."""
@@ -34,8 +35,9 @@ async def lease_current(
     holds: contextlib.AsyncExitStack,
     tell: Callable[[str, bool], None],
     bars: Bars | None,
+    others: OtherNodes,
 ) -> AsyncLease:
-    """Lease the stream's current version into `holds`, however long that takes.
+    """Lease the stream's current version on all nodes into `holds`, however long that takes.
 
     `tell` gets what it waits for, and whether that is a figure of progress.
     A host that is behind first catches up with the version that was the latest then. It does not chase later ones, and
@@ -47,11 +49,12 @@ async def lease_current(
         while True:
             try:
                 status = await client.status(stream)
-                if goal.is_reached(status):
-                    pending = status.current.version if status.current and status.current.on_demand else None
-                    if pending is not None:
-                        tell(f"rebuilding the files of version {pending}", False)
-                    return await holds.enter_async_context(client.lease(stream, pending, attached=True))
+                awaited = None
+                if goal.is_reached(status) and (current := status.current) and goal.order:
+                    if not (awaited := others.awaited(min(goal.order, (current.epoch, current.version)))):
+                        if current.on_demand:
+                            tell(f"rebuilding the files of version {current.version}", False)
+                        return await holds.enter_async_context(others.holding(client, current))
             except UnknownStreamError:
                 tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)
             except NotRunningError:
@@ -62,7 +65,7 @@ async def lease_current(
                 if bars and status.progress:
                     show = show or display.enter_context(bars())
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
-                tell(_describe(status), status.progress is not None)
+                tell(*awaited or (describe(status), status.progress is not None))
             await asyncio.sleep(_POLL_S)
 
 
@@ -82,7 +85,7 @@ async def _other_streams(client: AsyncClient, stream: str) -> str:
 
 class _Goal:
     def __init__(self) -> None:
-        self._order: tuple[int, int] | None = None
+        self.order: tuple[int, int] | None = None
         self._began_s = self._moved_s = 0.0
         self._seen: object = None
 
@@ -94,14 +97,15 @@ class _Goal:
         if status.current is None:
             return False
         current = status.current.epoch, status.current.version
-        if self._order is None:
+        if self.order is None:
             if status.head_age_s is None and not status.publisher and now_s - self._began_s < _HEAR_S:
                 return False
-            self._order = (status.head.epoch, status.head.version) if status.head else current
-        return current >= self._order or now_s - self._moved_s > _STALLED_S
+            self.order = (status.head.epoch, status.head.version) if status.head else current
+        return current >= self.order or now_s - self._moved_s > _STALLED_S
 
 
-def _describe(status: StreamStatus) -> str:
+def describe(status: StreamStatus) -> str:
+    """Say what the daemon is doing about a stream's latest version."""
     if progress := status.progress:
         verb = "verifying" if progress.stage == "verify" else "fetching"
         amount = f"{format_size(progress.done_bytes)} of {format_size(progress.total_bytes)}"

@@ -87,7 +87,11 @@ _GATEWAY: Final = _borrowed(
     help="How long one start of the engine may take.",
 )
 @click.option(
-    "--max-starts", default=5, type=click.IntRange(min=1), metavar="N", help="Exit after N failed starts in a row."
+    "--max-starts",
+    default=5,
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Exit after N failed starts in a row that are not a version's fault.",
 )
 @click.option(
     "--gateway-listen",

@@ -68,14 +68,11 @@ class SupervisedUpdater(Updater):
         self.pauses.engine_stopped()
         self.serving.engine_stopped(why)
 
-    async def engine_started(
-        self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, *, path: str = ""
-    ) -> None:
+    async def engine_started(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> None:
         """Take over an engine that has started on a leased version, and release the lease by closing `holds`.
 
-        `path` is where all ranks see that version, if it is not the lease's path. If nothing shows that the engine
-        holds the version, a full reload follows. Raises VersionRefusedError if the version does not fit the model, and
-        EngineGoneError.
+        If nothing shows that the engine holds that version, a full reload follows. Raises VersionRefusedError if the
+        version does not fit the model, and EngineGoneError.
         """
         held = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
         async with self.context.lock:
@@ -90,7 +87,7 @@ class SupervisedUpdater(Updater):
                 with contextlib.suppress(LocalError):  # the follower's own task has most likely heard the mode
                     await self.serving.model.look()
                 self._tell_loader()
-                await self.loader.adopt(Load(held.stream, path or lease.info.path, identity(held), None))
+                await self.loader.adopt(Load(held.stream, self.context.group.path_of(lease), identity(held), None))
                 reported = (await self.context.engine.running()).path
                 doubts = await self.slots.latest_doubts(self.serving.model)
                 await holds.aclose()  # only a successful release proves that the files did not change meanwhile

@@ -253,6 +253,7 @@ class Updater:
             reason = self.sums.problem() or await follower.delta_problem(applied, version)
         if not reason:
             self.switch.files_reason = ""
+            await self.context.group.until_committed(version)  # or one late host would have all rebuild their files
             if await self.switch.to(follower, version, leased=False, relative=True):
                 self.sums.passed("delta")
                 return True

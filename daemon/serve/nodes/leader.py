@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final
@@ -44,7 +44,6 @@ _BEHIND_S: Final = 5.0
 """How long a member may lack a version that this node has, before it is named."""
 _STOP_S: Final = 20.0
 _POLL_S: Final = 0.1
-_RETRY_S: Final = 1.0
 _BODY_BYTES: Final = 16384
 
 
@@ -65,6 +64,11 @@ class Seat(Member):
     def silent_s(self) -> float:
         """Seconds since its last report."""
         return time.monotonic() - self._heard_s
+
+    @property
+    def state(self) -> str:
+        """Why it does not have the latest version, or ""."""
+        return self.report.state if self.report else ""
 
     def hear(self, node: str, report: Report, url: str) -> None:
         """Record a report that was accepted."""
@@ -175,47 +179,23 @@ class Leader(OtherNodes):
         for seat in self.seats if self._order.start else ():
             if seat.silent_s > _QUIET_S:
                 return f"{seat.name} does not answer"
-            if seat.report and seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
-                return f"{seat.name} is behind" + (seat.report.state and f": {seat.report.state}")
+            if seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
+                return f"{seat.name} is behind" + (seat.state and f": {seat.state}")
         return ""
 
-    async def lease(
-        self,
-        current: Callable[[contextlib.AsyncExitStack], Awaitable[AsyncLease]],
-        holds: contextlib.AsyncExitStack,
-        tell: Callable[[str, bool], None],
-    ) -> AsyncLease:
-        """Wait for all members, and hold this node's current version on each of them."""
-        while True:
-            if absences := [seat.absence for seat in self.seats if seat.absence]:
-                more = f", and {len(absences) - 1} more are missing" if len(absences) > 1 else ""
-                tell(f"waiting for the other nodes: {absences[0]}{more}", False)
-                await asyncio.sleep(_POLL_S)
-                continue
-            if empty := next((seat for seat in self.seats if seat.report and seat.report.version is None), None):
-                assert empty.report is not None
-                tell(f"{empty.name}: {empty.report.state or 'starting'}", True)  # a lease now would be old by then
-                await asyncio.sleep(_POLL_S)
-                continue
-            self._lives = {seat.rank: seat.report.life for seat in self.seats if seat.report}
-            try:
-                async with contextlib.AsyncExitStack() as own:
-                    version = msgspec.convert((await current(own)).info, VersionInfo, from_attributes=True)
-                    await self._await_members(version, tell)
-                    return await holds.enter_async_context(self._holding(version))
-            except (LocalError, GroupNotReadyError) as error:
-                tell(f"waiting for the other nodes: {error.args[0]}", False)
-                await asyncio.sleep(_RETRY_S)
-
-    async def _await_members(self, version: VersionInfo, tell: Callable[[str, bool], None]) -> None:
-        for seat in self.seats:
-            if seat.lacks((version.epoch, version.version)):
-                tell(f"waiting for {seat.name} to fetch version {version.version}", False)
-                await seat.until_committed(version)
+    def awaited(self, version: Version) -> tuple[str, bool] | None:
+        """Name the first member that the start has to wait for."""
+        if absences := [seat.absence for seat in self.seats if seat.absence]:
+            more = f", and {len(absences) - 1} more are missing" if len(absences) > 1 else ""
+            return f"waiting for the other nodes: {absences[0]}{more}", False
+        behind = (f"{seat.name}: {seat.state or 'fetching'}" for seat in self.seats if seat.lacks(version))
+        return next(((f"waiting for {text}", True) for text in behind), None)
 
     @contextlib.asynccontextmanager
-    async def _holding(self, version: VersionInfo) -> AsyncIterator[AsyncLease]:
-        """To the supervisor, a hold that is lost on another node is a lost lease like its own."""
+    async def holding(self, client: AsyncClient, version: VersionInfo) -> AsyncIterator[AsyncLease]:
+        """Hold the version on all nodes, which rebuild it at the same time. A hold that fails is a lease that fails."""
+        del client
+        self._lives = {seat.rank: seat.report.life for seat in self.seats if seat.report}
         try:
             async with self._updater.context.group.holding(version) as lease:
                 yield lease

@@ -31,7 +31,7 @@ from ..engine import STOP_S
 from ..engine_command import EngineCommand
 from ..other_nodes import FOLDER
 from ..processes import Processes, describe_exit
-from ..weights import _describe as describe
+from ..weights import describe
 from .credentials import Credentials, node_of
 from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
 from .roster import Roster
@@ -212,10 +212,10 @@ class MemberNode:
         await finish(asyncio.to_thread(model_folder.fill, folder, slot))
         _log.info(f"starting {self._command.kind} on version {order.version}")
         line = self._command.line(self._links.put(FOLDER, folder), port)
-        async with processes.run(line, self._command.environment(), stop_s=STOP_S) as process:
+        async with processes.run(line, self._command.environment(), stop_s=STOP_S, tail=True) as process:
             while self._order == order:
                 if (code := await process.wait_for(REPORT_S / 2)) is not None:
-                    return code, ""
+                    return code, await process.cause(self._command.keys)
         return None, ""
 
     async def leave(self, grace_s: float) -> None:

@@ -33,6 +33,7 @@ from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
+from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError
 
@@ -375,7 +376,7 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
         contextlib.AsyncExitStack() as holds,
     ):
         await client.wait(host.STREAM, 2, 20)
-        lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None)
+        lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None, OtherNodes())
         assert (lease.version, told[-1]) == (2, "rebuilding the files of version 2")
         idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
         for version in (3, 4):

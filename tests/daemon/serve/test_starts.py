@@ -8,7 +8,7 @@ from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus
 from patchswarm.daemon.gateway.version_policy import Applied
 from patchswarm.daemon.serve.engine_output import find_cause
 from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts
-from patchswarm.daemon.serve.weights import _describe
+from patchswarm.daemon.serve.weights import describe
 
 V = [Applied(1, number, f"m{number}") for number in range(20)]
 
@@ -141,4 +141,4 @@ def test_a_host_that_has_the_latest_version_does_not_claim_to_wait_for_it():
     held = VersionInfo(stream="q", epoch=1, version=1, label="", manifest="m", size_bytes=1, proven=True)
     head = HeadInfo(epoch=1, version=1, manifest="m")
     status = StreamStatus(stream="q", state=StreamState.CURRENT, current=held, head=head)
-    assert _describe(status) == "checking whether version 1 is still the latest"
+    assert describe(status) == "checking whether version 1 is still the latest"

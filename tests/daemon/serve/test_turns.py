@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import json
+import shutil
 
 import pytest
 from daemon.single import member_of
-from local_fleet import clean_environment
+from local_fleet import COMMAND, clean_environment, free_port
 from support import stand_in_engine
 from support.serving import Serve
 
@@ -125,3 +126,42 @@ async def test_the_others_stop_if_the_first_fails_and_a_later_version_needs_no_r
     await publish(head, root, 5, rope_theta=2)
     for serve in engines:
         await serve.serving(5, starts=2)
+
+
+@pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
+async def test_requests_wait_through_the_restart_of_the_only_engine(head, root):
+    await publish(head, root, 1)
+    router = f"http://127.0.0.1:{free_port()}"
+    line = ("route", "--stream", "qwen", "--listen", router.removeprefix("http://"), "--home", head.home.root)
+    route = await asyncio.create_subprocess_exec(COMMAND, *line)
+    try:
+        async with (
+            member_of(head, root) as member,
+            serve_on(member.config.local.socket, root) as serve,
+            AsyncClient(head.config.local.socket) as client,
+        ):
+
+            async def gateway_is(state):
+                gateways = [each for host in (await client.fleet("qwen")).hosts for each in host.gateways]
+                return any(getattr(each, state) for each in gateways)
+
+            await eventually(lambda: gateway_is("reachable"))
+            (root / "hold").touch()
+            await publish(head, root, 2, rope_theta=2)
+            await eventually(lambda: gateway_is("restarting"))
+            loop = asyncio.get_running_loop()
+            for url in (serve.url, router):
+                began_s = loop.time()
+                assert await generated(serve.session, url, wait_s=1.5) == (503, "EngineUnavailable")
+                assert loop.time() - began_s > 1.4
+                assert await generated(serve.session, url) == (503, "EngineUnavailable")
+            asked = [{"wait_s": 200}, {"wait_s": 200, "min_version": 2}, {"wait_s": 200, "max_version": 1}]
+            urls = (serve.url, router)
+            answers = asyncio.gather(*(generated(serve.session, url, **each) for url in urls for each in asked))
+            assert (await serve.ask("/health?held=ok"))[0] == 503
+            await serve.until(lambda: "starting vllm on version 2" in serve.log)
+            (root / "hold").unlink()
+            assert await answers == [(2, 2), (2, 2), (409, "WeightVersionNotReady")] * 2
+    finally:
+        route.terminate()
+        await route.wait()
