@@ -51,7 +51,8 @@ async def lease_current(
                 status = await client.status(stream)
                 awaited = None
                 if goal.is_reached(status) and (current := status.current) and goal.order:
-                    if not (awaited := others.awaited(min(goal.order, (current.epoch, current.version)))):
+                    awaited = others.awaited(min(goal.order, (current.epoch, current.version)))
+                    if not awaited:
                         if current.on_demand:
                             tell(f"rebuilding the files of version {current.version}", False)
                         return await holds.enter_async_context(others.holding(client, current))

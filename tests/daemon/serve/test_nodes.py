@@ -131,6 +131,7 @@ async def test_either_node_may_be_killed_and_come_back(head, root, node):
         first, second = [await stack.enter_async_context(node(rank)) for rank in (0, 1)]
         await first.serving(1)
         for rank, starts in (1, 2), (0, 1):
+            await second.until(lambda: weights(second) == [1])  # noqa: B023
             killed = second if rank else first
             everything = descendants(killed.process.pid)
             killed.process.kill()
