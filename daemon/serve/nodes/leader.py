@@ -163,8 +163,9 @@ class Leader(OtherNodes):
         for name, own in self._settings.items():
             if (theirs := report.settings.get(name, own)) != own:
                 reason = f"has {name} {theirs}, but node 0 has {own}"
-                if seat is not None:
+                if seat is not None and seat.refusal != reason:
                     seat.refusal = reason
+                    _log.warning("node refused", reason=f"node {seat.rank} {reason}")
                 return Refusal(f"node {report.rank} {reason}"[:MAX_TEXT], final=True)
         if seat is None:
             return Refusal(f"the engine has no other node of rank {report.rank}", final=True)
