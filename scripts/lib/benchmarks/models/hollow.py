@@ -16,7 +16,7 @@ _LARGE = 1 << 18
 _FILLING = frozenset({"zeros", "ones", "full"})
 
 
-class Hollow(TorchDispatchMode):
+class Hollow(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Skips each operation on a large tensor. Its results have the right formats and undefined values."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

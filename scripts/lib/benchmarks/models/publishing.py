@@ -137,7 +137,8 @@ class _Link:
 def lead(base: Path, trained: Any, options: dict[str, Any], others: list[bytes]) -> dict[str, Any]:
     """Plan two publishes, with the other ranks' pickled inventories."""
     no, yes = ([dumps(each)] * len(others) for each in (False, True))
-    link, plans = _Link(iter([*no, *others, *yes])), []
+    link = _Link(iter([*no, *others, *yes]))
+    plans: list[Any] = []
     daemons = {rank: Welcome(bytes([rank // PER_NODE]), rank < PER_NODE, b"", 0) for rank in range(RANKS)}
 
     def plan_only(sharded: Any, job: publisher.Job) -> Callable[[], Any]:
