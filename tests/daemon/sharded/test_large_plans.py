@@ -28,7 +28,8 @@ def test_equal_lists_of_tensors_are_kept_once():
 def test_a_dropped_message_does_not_wait_for_the_garbage_collector():
     gc.disable()
     try:
-        assert weakref.ref(received(4))() is None
+        message = weakref.ref(received(4))
+        assert message() is None
     finally:
         gc.enable()
 
