@@ -132,10 +132,11 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_tunnels.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
-    "docs/serve.md": dict.fromkeys(
-        ("patchswarm serve --join", "patchswarm serve --base"),
-        Read("needs the engine", ("tests/engines/test_serve.py",)),
-    ),
+    "docs/serve.md": {
+        "patchswarm serve --join": Read("needs the engine", ("tests/engines/test_serve.py",)),
+        "patchswarm serve --base": Read("needs the engine", ("tests/engines/test_serve.py",)),
+        "export PATCHSWARM_JOIN_TOKEN": Read("needs the engine and two hosts", ("tests/engines/test_nodes.py",)),
+    },
     "docs/internals/simulator.md": {
         "scripts/simulate": Read("minutes", ("tests/simulation",)),
         "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),

@@ -21,11 +21,11 @@ SOURCES = [path for path in FILES if path.suffix == ".py" and path.parts[0] != "
 
 FOREIGN = (
     *("data.", "docs/en/", "miles/", "net.ipv4.", "openrlhf/", "sglang/", "train.py", "trainer.v1."),
-    *("vllm/entrypoints/", "vllm.general_plugins"),
+    *("vllm/entrypoints/", "vllm.general_plugins", "cluster.local"),
 )
 """The beginnings of names that look like ours, but belong to another project or to the reader."""
 
-SUFFIXES = {"md", "py", "signed", "sqlite", "yaml"}
+SUFFIXES = {"md", "py", "sbatch", "signed", "sqlite", "yaml"}
 """A dotted name with such an ending is a file's."""
 
 

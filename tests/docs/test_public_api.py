@@ -12,6 +12,7 @@ import msgspec
 
 import patchswarm
 from patchswarm.daemon.client.errors import PROBLEMS
+from patchswarm.daemon.client.fleet import Turn
 
 from .markdown import ROOT, pages
 
@@ -85,7 +86,7 @@ def test_every_type_that_the_api_returns_is_public():
     found = set().union(*(classes(hint) for value in PUBLIC.values() for hint in results(value)))
     ours = {each for each in found if inspect.isclass(each) and each.__module__.startswith("patchswarm")}
     assert patchswarm.FleetGateway in ours
-    assert ours - set(PUBLIC.values()) == set()
+    assert ours - set(PUBLIC.values()) == {Turn}, "only serve sends one, in a Registration, and no call returns it"
 
 
 def test_names_load_on_first_use():
