@@ -112,9 +112,10 @@ class _Host:
     processes: Processes = field(default_factory=Processes)
     _tasks: list[asyncio.Task[object]] = field(default_factory=list)
 
-    def own(self, work: Coroutine[Any, Any, object]) -> None:
+    def own(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         self._tasks.append(task := asyncio.create_task(work))
         self.stack.push_async_callback(_end, task)
+        return task
 
     def start(self, gateway: RunningGateway) -> None:
         """Run the daemon, if it is ours, and answer signals and the service manager."""
@@ -161,9 +162,14 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
             settings.bars,
             leader,
         )
-        host.own(engine.run(host.stop))
-        await host.until_stopped()
-        await gateway.stop()
+        running = host.own(engine.run(host.stop))
+        try:
+            await host.until_stopped()
+            await gateway.stop()
+        finally:
+            if updater.serving.down:  # a start holds its version on the other nodes through the gateway
+                running.cancel()
+                await asyncio.wait([running])
 
 
 async def _follow(host: _Host, config: GatewayConfig, port: int, folder: Path, member: MemberNode) -> None:

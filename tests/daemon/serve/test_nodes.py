@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import ssl
 
@@ -154,6 +155,38 @@ async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, 
         async with node(1, "--rebuild", "each-step", engine=("--exit", "2")):
             assert await first.ended() == Exit.ENGINE
     assert "vllm cannot start: on node 1 (" in first.log
+
+
+@pytest.mark.extended
+async def test_the_first_node_stops_in_order_during_a_start(head, root, node):
+    hold = root / "hold"
+    hold.touch()
+    await publish(head, root, 1)
+    async with node(0, engine=("--hold", hold)) as first, node(1) as second:
+        await second.until(lambda: weights(second) == [1])
+        engine = second.keeper_of("--port")
+        first.process.terminate()
+        assert (await first.ended(), "Traceback" in first.log, alive(engine)) == (0, False, [])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("rebuild", ["each-step", "on-demand"])
+async def test_the_nodes_wait_out_a_bad_version_and_start_on_the_next_good_one(head, root, node, rebuild):
+    options = ("--max-starts", "1", "--rebuild", rebuild)
+    await publish(head, root, 1)
+    async with node(0, *options) as first, node(1, *options) as second:
+        await first.serving(1)
+        await publish(head, root, 2, {"rope_theta": 2, "fail": {"exit": 1, "error": "ValueError: no qwen9"}})
+        await first.until(lambda: "waiting for a newer version" in first.log)
+        named = r"version 2 cannot be loaded: .*exited with code 1: ValueError: no qwen9"
+        await until_fleet(head, lambda table: re.search(named, table))
+        line = ["wait", "--timeout", "0", "--stream", "qwen", "--home", str(head.home.root)]
+        assert re.search(named, (await asyncio.to_thread(CliRunner().invoke, main, line)).output)
+        await publish(head, root, 3)
+        await first.serving(3, starts=2)
+        await second.until(lambda: weights(second) == [1, 3])
+        assert await generated(first) == (3, 3)
+        await until_fleet(head, lambda table: "cannot" not in table)
 
 
 @pytest.mark.extended
