@@ -250,7 +250,9 @@ class Leader(OtherNodes):
             return NodeEnd(f"{seat.name} has restarted")
         if report.leaving:
             return NodeEnd(f"{seat.name} is stopping")
-        if report.start == self._order.start and report.code is not None:
+        if report.start == self._order.start and not report.running:
+            if report.code is None:  # its reports have arrived, but no answer that it could accept
+                return NodeEnd(f"{seat.name} has lost contact")
             return NodeEnd(f"on {seat.name}, it {describe_exit(report.code)}", report.code, report.cause)
         if seat.silent_s > SILENT_S:
             return NodeEnd(f"{seat.name} has not answered for {format_duration(SILENT_S)}")

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import ssl
+from types import SimpleNamespace
 
 import aiohttp
 import msgspec
@@ -24,7 +25,9 @@ from patchswarm.daemon.gateway.update import links
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
-from patchswarm.daemon.serve.nodes.messages import PATH, Report
+from patchswarm.daemon.serve.nodes.leader import Leader
+from patchswarm.daemon.serve.nodes.messages import PATH, Order, Report
+from patchswarm.daemon.serve.other_nodes import NodeEnd
 from patchswarm.daemon.serve.placement import Placement
 
 from .test_command import REQUEST, events, generated, publish
@@ -146,15 +149,17 @@ async def test_either_node_may_be_killed_and_come_back(head, root, node):
 
 @pytest.mark.extended
 async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, node):
+    hold = root / "hold"
+    hold.touch()  # a real engine does not come up without its other ranks
     await publish(head, root, 1)
-    async with node(0, "--rebuild", "each-step") as first:
+    async with node(0, "--rebuild", "each-step", engine=("--hold", hold)) as first:
         async with node(1, "--rebuild", "on-demand", name="odd") as odd:
             assert await odd.ended() == Exit.BAD_INPUT
         for each in first, odd:
             assert "has storage.rebuild on_demand, but node 0 has each_step" in each.log
         async with node(1, "--rebuild", "each-step", engine=("--exit", "2")):
             assert await first.ended() == Exit.ENGINE
-    assert "vllm cannot start: on node 1 (" in first.log
+    assert ("vllm cannot start: on node 1 (" in first.log, first.log.count("starting vllm")) == (True, 1)
 
 
 @pytest.mark.extended
@@ -218,6 +223,16 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         result = await asyncio.to_thread(CliRunner().invoke, main, line)
         assert result.exit_code == 0, result.output
         await second.until(lambda: "this node was revoked" in second.log)
+
+
+async def test_a_node_that_has_given_up_its_part_ends_the_start():
+    """It does so when it gets no answers for a minute, although its own reports may still arrive."""
+    leader = Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0)
+    leader._lives, leader._order = {1: "x"}, Order(start="s")
+    report = Report(rank=1, life="x", host="h", settings={}, port=1, token="t")
+    for start, running, why in ("", False, None), ("s", True, None), ("s", False, "node 1 (h) has lost contact"):
+        leader._admit("other", msgspec.structs.replace(report, start=start, running=running), "::1")
+        assert leader._end_of(leader.seats[0]) == (why and NodeEnd(why))
 
 
 @pytest.mark.parametrize(
