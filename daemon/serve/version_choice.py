@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,6 +33,7 @@ from .weights import Bars, lease_current, release
 
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.25
+_REFUSAL: Final = re.compile(r"version ([0-9]+) cannot")
 
 
 def version_of(lease: AsyncLease) -> Applied:
@@ -182,9 +184,11 @@ class VersionChoice:
         hosts = [host for host in hosts if host.online and host.epoch == version.epoch]
         serving = {each.serving for host in hosts for each in host.gateways if each.ready and each.serving is not None}
         older = [each for each in known if each.epoch == version.epoch and each.version < version.version]
+        refused = {int(found[1]) for host in hosts if host.node != own and (found := _REFUSAL.search(host.problem))}
+        newest = max(serving, default=-1)  # later versions share a fault until one is served, and not all are tried
         return Elsewhere(
-            served=any(number >= version.version for number in serving),
-            refused=any(host.node != own and f"version {version.version} cannot" in host.problem for host in hosts),
+            served=newest >= version.version,
+            refused=version.version in refused or any(newest < number < version.version for number in refused),
             older=next((each for each in older if each.version in serving), None),
             previous=next(iter(older), None),
         )

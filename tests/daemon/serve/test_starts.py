@@ -1,5 +1,8 @@
 """What follows a failed start, and which line of the engine's output is named as its cause."""
 
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,6 +11,7 @@ from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus
 from patchswarm.daemon.gateway.version_policy import Applied
 from patchswarm.daemon.serve.engine_output import find_cause
 from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts
+from patchswarm.daemon.serve.version_choice import VersionChoice
 from patchswarm.daemon.serve.weights import describe
 
 V = [Applied(1, number, f"m{number}") for number in range(20)]
@@ -91,6 +95,26 @@ def test_a_new_host_is_blamed_unless_something_points_at_the_version(why, more, 
     fail(starts, 1, "any", why, **more)
     assert starts.exhausted == blames_host
     assert starts.avoids(V[2], "other", 1e9) == blames_host, "or a busy trainer would keep a broken host alive"
+
+
+@pytest.mark.parametrize(
+    ("problem", "serving", "refused"),
+    [
+        ("version 7 cannot be loaded: AssertionError", 2, True),
+        ("version 3 cannot be loaded: AssertionError", 2, True),
+        ("version 3 cannot be loaded: AssertionError", 4, False),
+        ("version 8 cannot be loaded: AssertionError", 2, False),
+        ("version 7 needs a restart", 2, False),
+    ],
+)
+async def test_a_refusal_elsewhere_covers_later_versions_until_one_of_them_is_served(problem, serving, refused):
+    """The trainer goes on, and the other hosts do not try each of its versions."""
+    gateways = [SimpleNamespace(ready=True, serving=serving)]
+    host = SimpleNamespace(node="other", online=True, epoch=1, problem=problem, gateways=gateways)
+    client = AsyncMock()
+    client.fleet.return_value.hosts, client.versions.return_value = [host], []
+    choice = VersionChoice(Starts(1), client, "qwen", *[None] * 5)
+    assert (await choice._ask_fleet(V[7])).refused == refused
 
 
 def test_a_new_host_restores_only_one_version_on_a_guess():
