@@ -53,7 +53,7 @@ class TurnQueue:
         self._began_s = self._last_s = now_s
         self._seen: dict[bytes, tuple[float, Sequence[EngineState]]] = {}
         self._restarted_s: defaultdict[bytes, float] = defaultdict(float)
-        """For how long each node has had an engine restarting."""
+        """For how long each node's engines have been restarting, added up."""
         self._setup = ""
         self._stopped_s = 0.0
         self._idle_s = 0.0
@@ -71,10 +71,11 @@ class TurnQueue:
         others = self._others(own, fleet, now_s)
         if not others:
             return ""
-        restarting = self._count_restarting(others, elapsed_s)
         succeeded = {node for node, each in others if each.phase is Phase.RUNNING and each.setup == own.setup}
         failed = [(node, each) for node, each in others if each.failed == own.setup]
         excess = len({node for node, _ in failed}) - _FAILURES_PER_SUCCESS * len(succeeded)
+        is_proven = bool(succeeded) and excess <= 0
+        restarting = self._count_restarting(others, elapsed_s, is_proven=is_proven)
         waiting = "waits for its turn" if succeeded else "waits until one engine has tried it"
         if excess > 0 and own.failed != own.setup:  # an engine that has failed already risks nothing more
             node, first = max(failed, key=lambda each: bool(each[1].cause))
@@ -82,7 +83,7 @@ class TurnQueue:
             self._stopped_s += elapsed_s
             if self._stopped_s < STOP_S * (2 ** min(excess, 32) - 1):
                 return waiting
-        free = (self._limits.wave(len(others) + 1) if succeeded and excess <= 0 else 1) - restarting
+        free = (self._limits.wave(len(others) + 1) if is_proven else 1) - restarting
         if free <= 0 or now_s < self._began_s + SETTLE_S + 2 * lag_s:
             return waiting
         self._was_free = True
@@ -98,9 +99,15 @@ class TurnQueue:
         self._seen.update((node, (now_s, engines)) for node, engines in fleet.items() if engines)
         return [(node, each) for node, (_, engines) in self._seen.items() for each in engines if each.id != own.id]
 
-    def _count_restarting(self, others: Sequence[tuple[bytes, EngineState]], elapsed_s: float) -> int:
-        """Count the restarting engines of the nodes that have time left. Time is per node, because IDs are free."""
+    def _count_restarting(
+        self, others: Sequence[tuple[bytes, EngineState]], elapsed_s: float, *, is_proven: bool
+    ) -> int:
+        """Count the restarting engines of the nodes that have time left.
+
+        Time is per node, because IDs are free. A node has that of all its engines only once the setup is proven.
+        """
         nodes = [node for node, each in others if each.phase is Phase.RESTARTING]
-        for node in set(nodes):
+        for node in nodes:
             self._restarted_s[node] += elapsed_s
-        return sum(self._restarted_s[node] < self._limits.restart_s * len(self._seen[node][1]) for node in nodes)
+        turns = {node: len(self._seen[node][1]) if is_proven else 1 for node in nodes}
+        return sum(self._restarted_s[node] < self._limits.restart_s * turns[node] for node in nodes)
