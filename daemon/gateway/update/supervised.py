@@ -38,6 +38,8 @@ from .updater import Updater
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.05
 _POSTPONED: Final = 256
+_TURN_S: Final = 10.0
+"""How long a turn waits for the engine lock. After that, other engines may have taken its place, or failed."""
 
 
 class _OffLimitsError(EngineAsleepError):
@@ -77,7 +79,8 @@ class SupervisedUpdater(Updater):
         held = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
         async with self.context.lock:
             began_s = time.monotonic()
-            self.context.machine.state = State.IDLE
+            if self.context.machine.state is not State.REBUILT:  # an update may still be waiting for its files
+                self.context.machine.state = State.IDLE
             self.attempts.engine_started()
             self.pauses.engine_started()
             self._files, self._gate.unsalted = files, False
@@ -118,8 +121,9 @@ class SupervisedUpdater(Updater):
         restart = None
         while restart is None:
             await self.turns.wait()
+            until_s = time.monotonic() + _TURN_S
             async with self.context.lock:  # an update that is running may make the restart needless
-                if restart := self.turns.current():
+                if time.monotonic() < until_s and (restart := self.turns.current()):
                     self.serving.take_down(f"version {restart.version.version} needs a restart: {restart.change}")
         _log.info("draining the engine", reason=self.serving.down, requests=self._gate.active)
         until_s = time.monotonic() + self.switch.drain_s
@@ -152,8 +156,11 @@ class SupervisedUpdater(Updater):
         try:
             await super()._try(follower, version)
         except _NeedsRestartError:
-            self._postponed.append(version.manifest)
             self.attempts.target = None
+
+    async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
+        """Make no stop while a restart is needed. It might need one too, and hide a later version that does not."""
+        return version if self.turns.current() else await super()._first_stop(follower, version)
 
     async def _vet(self, load: Load) -> None:
         if not self.serving.down and self._files is not None:
@@ -163,6 +170,7 @@ class SupervisedUpdater(Updater):
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
             if change and not self.serving.down:
                 self.turns.need(Restart(load.applied, setup, change))
+                self._postponed.append(load.applied.manifest)
                 raise _NeedsRestartError
         if self.serving.down:
             raise _OffLimitsError(self.serving.down)

@@ -58,6 +58,8 @@ class Turns:
         self._id = secrets.token_hex(8)
         self._setup = ""
         """That of the last engine that has started."""
+        self._unconfirmed: Restart | None = None
+        """The restart for which that engine started, until its weights are confirmed. That may take a reload."""
         self._failure: _Failure | None = None
         self._news = asyncio.Event()
         self.configure(25, 3600.0)
@@ -74,20 +76,22 @@ class Turns:
 
     def engine_started(self, version: Applied, setup: str) -> None:
         """Note how a restart has ended. An engine that starts on an older version than was needed has fallen back."""
-        if self.needed and version.order < self.needed.version.order:
-            self._fail(self.needed, self._refusal(self.needed) or "the engine did not start")
-        if self._failure and self._failure.restart.setup == setup:
-            self._failure = None
-        self.needed, self._setup = None, setup
+        tried = self.needed or self._unconfirmed
+        if tried and version.order < tried.version.order:
+            self._fail(tried, self._refusal(tried) or "the engine did not start")
+            tried = None
+        self.needed, self._unconfirmed, self._setup = None, tried, setup
+        self._note_success()
 
     def turn(self) -> Turn:
         """Return what the other engines are told."""
-        needed, phase = self.needed, Phase.RUNNING
-        if needed and self._serving.down:
+        self._note_success()
+        needed, phase = self.needed or self._unconfirmed, Phase.RUNNING
+        if needed and (self._serving.down or not self.needed):
             phase = Phase.RESTARTING
             if cause := self._refusal(needed):
                 self._fail(needed, cause)
-        elif needed and not self._backs_off(needed):
+        elif needed and not (self._serving.suspended or self._backs_off(needed)):
             phase = Phase.WAITING
         return Turn(
             stream=self._serving.model.target.stream,
@@ -107,7 +111,7 @@ class Turns:
                 if (needed := self.current()) is None:
                     queue, why = None, ""
                 elif self._serving.suspended:
-                    why = "waits until the engine is woken up or resumed"
+                    queue, why = None, "waits until the engine is woken up or resumed"
                 elif self._gate.applied(self._serving.model.target.stream) is None:
                     return  # it has no weights to go on with
                 elif self._failure and self._backs_off(needed):
@@ -147,6 +151,12 @@ class Turns:
             return "waits for the daemon"  # without which no engine can start
         fleet = {bytes.fromhex(node): [each.state for each in turns] for node, turns in listed.nodes.items()}
         return queue.delay(self.turn().state, fleet, listed.lag_s, time.monotonic())
+
+    def _note_success(self) -> None:
+        if self._gate.applied(self._serving.model.target.stream):
+            self._unconfirmed = None
+            if self._failure and self._failure.restart.setup == self._setup:
+                self._failure = None
 
     def _refusal(self, needed: Restart) -> str:
         """Return why the engine did not start on the needed version or a later one, or ""."""

@@ -391,6 +391,31 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
     idle.assert_holds(4)
 
 
+async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_takes_a_new_config_back(
+    idle, monkeypatch
+):
+    monkeypatch.setattr(SumHealth, "problem", lambda _: "the plugin is too old")
+    idle.weights = partial(weights, symmetric=True)
+    await idle.publish(2)
+    settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
+    config = GatewayConfig(engine="vllm", engine_url=idle.vllm.url, **settings)
+    async with (
+        AsyncClient(idle.socket) as client,
+        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
+        contextlib.AsyncExitStack() as holds,
+    ):
+        await client.wait(host.STREAM, 2, 20)
+        lease = await holds.enter_async_context(client.lease(host.STREAM))
+        idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
+        await gateway.updater.engine_started(lease, StartupFiles(lease.path), holds)
+        await idle.publish(3, {"rms_norm_eps": 0.2})
+        await until(lambda: gateway.status().turn.phase == "waiting")
+        await idle.publish(4)
+        await until(lambda: gateway.status().moves[-1].version == 4)
+        assert gateway.updater.turns.current() is None
+    idle.assert_holds(4)
+
+
 async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebuild_them(idle, root):
     await idle.publish(2)
     await until(lambda: idle.member.node.service.status(host.STREAM).current.version == 2)

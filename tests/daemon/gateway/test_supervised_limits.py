@@ -1,8 +1,12 @@
 """What the supervisor of an engine sees of its time limits, and the pause that a full GPU needs at its start."""
 
+import asyncio
+
 import msgspec
 from daemon.gateway.test_supervised import host, weights  # noqa: F401
 from daemon.single import until
+
+from patchswarm.daemon.gateway.update import supervised
 
 
 async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stopped(host):  # noqa: F811
@@ -34,3 +38,39 @@ async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_c
     assert (paused["Inspect"], paused["Loaded"], host.vllm.paused) == (False, True, False)
     assert dict(host.vllm.calls)["/pause"] == {"mode": "keep"}
     assert await host.methods_until(1) == ["start"]
+
+
+async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, monkeypatch):  # noqa: F811
+    await host.publish(1, chat_template="one")
+    await host.start(weights(1))
+    await host.hand_over()
+    await host.publish(2, chat_template="two")
+    await until(host.updater.turns.current, 60)
+    grants = asyncio.Queue()
+    monkeypatch.setattr(supervised, "_TURN_S", 0.05)
+    monkeypatch.setattr(host.updater.turns, "wait", grants.get)
+    async with host.updater.context.lock:
+        outdated = asyncio.create_task(host.updater.wait_outdated())
+        grants.put_nowait(None)
+        await until(grants.empty)
+        await asyncio.sleep(0.2)
+    async with host.updater.context.lock:
+        assert host.updater.served.version == 1
+    monkeypatch.setattr(supervised, "_TURN_S", 60)
+    grants.put_nowait(None)
+    assert (await outdated).startswith("version 2 needs a restart")
+
+
+async def test_an_update_that_has_waited_through_a_whole_restart_goes_on(host, monkeypatch):  # noqa: F811
+    await host.publish(1)
+    await host.start(weights(1))
+    await host.hand_over()
+    hashed = asyncio.Event()
+    monkeypatch.setattr(host.updater.slots, "repair_if_suspect", lambda _: hashed.wait())
+    await host.start(weights(1))
+    await host.publish(2)
+    await until(lambda: host.updater.attempts.target, 60)
+    host.updater.engine_stopped("it has crashed")
+    await host.hand_over()
+    hashed.set()
+    assert (await host.methods_until(2))[-1] == "delta"

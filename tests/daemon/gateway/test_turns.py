@@ -110,3 +110,30 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
     assert engine.told() == ("waiting", "mended", "new")
     engine.start(7, "new")
     assert engine.told() == ("running", "new", "")
+
+
+@pytest.mark.parametrize("is_reloaded", [True, False])
+def test_a_restart_keeps_its_place_and_is_no_success_until_the_weights_are_confirmed(engine, is_reloaded):
+    engine.need(2)
+    engine.serving.engine_stopped("starting")
+    engine.serving.lose("its own load is not confirmed")
+    engine.turns.engine_started(version(2), "new")
+    engine.serving.bring_up()
+    assert (engine.told(), engine.turns.current()) == (("restarting", "new", ""), None)
+    if is_reloaded:
+        engine.gate.apply("s", version(2))
+        assert engine.told() == ("running", "new", "")
+        engine.serving.engine_stopped("it has crashed")
+        assert engine.told() == ("running", "new", "")
+    else:
+        engine.serving.engine_stopped("it has served nothing")
+        engine.start(1, "old")
+        assert engine.told() == ("running", "old", "new")
+
+
+def test_an_engine_that_is_asleep_keeps_no_place_from_the_others(engine):
+    engine.need(2)
+    engine.serving.suspended = True
+    assert engine.told() == ("running", "old", "")
+    engine.serving.suspended = False
+    assert engine.told() == ("waiting", "new", "")
