@@ -150,6 +150,8 @@ class VersionSwitch:
                     await context.engine.resume()  # frozen requests would never end
                 context.machine.take(Event.HELD)
                 async with self._closed(version, drain):
+                    while context.limits.overdue:  # noqa: ASYNC110 -- a load would hide the stall until its own limit
+                        await asyncio.sleep(context.watch_s)
                     drained_s = time.monotonic()
                     load = replace(load, idle=self._gate.active == 0)
                     idle = drain is Drain.ALL or self._gate.unsalted

@@ -55,6 +55,8 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
     health = await gateway.ask("/health?held=ok")
     assert health.status == 503
     assert "did not answer within 1 s (--stall-timeout)" in health.json()["reasons"][0]
+    await asyncio.sleep(0.3)  # a reload that began now would pass for a slow one, and hide the stall
+    assert (gateway.updater.limits.loading_s, (await gateway.ask("/health?held=ok")).status) == (0, 503)
     engine.workers_free.set()
     await engine.allow(None)
     version = 2 if doing == "draining" else 1
