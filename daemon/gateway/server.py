@@ -306,7 +306,7 @@ async def _leader(
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
         tasks.create_task(control.run())
-        UpdateCalls(gate, followers, updater.limits, control).add_routes(app.router)
+        UpdateCalls(gate, followers, updater.limits, control, lambda: updater.serving.delay).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, updater)
 

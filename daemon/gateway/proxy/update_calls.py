@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import PurePosixPath
 from typing import Final
 
@@ -58,7 +58,7 @@ class _Call(msgspec.Struct):
 class UpdateCalls:
     """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model.
 
-    Without `control`, a pause is only acknowledged.
+    Without `control`, a pause is only acknowledged. `delay` says what keeps the engine from its next version.
     """
 
     def __init__(
@@ -67,8 +67,9 @@ class UpdateCalls:
         followers: Mapping[str, Follower],
         timeout_s: float | Limits,
         control: GenerationControl | None = None,
+        delay: Callable[[], str] = lambda: "",
     ) -> None:
-        self._control = control
+        self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
         self._limits = Limits.of(timeout_s)
@@ -140,7 +141,10 @@ class UpdateCalls:
                         raise GatewayStoppingError("the gateway is stopping")
                     await changed.wait()
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
-        raise UpdateTimeoutError(f"{label[:80]!r} is not served after {timeout_s:.5g} s: the engine has {has}")
+        late = f"{label[:80]!r} is not served after {timeout_s:.5g} s: the engine has {has}"
+        if why := (self._gate.restarting and self._gate.blocked) or self._delay():
+            raise UpdateTimeoutError(f"{late}; {why}", remedy="try again, or see patchswarm fleet")
+        raise UpdateTimeoutError(late)
 
     def _answers(self, stream: str, label: str, previous: str, applied: Applied, latest: Order) -> bool:
         """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""

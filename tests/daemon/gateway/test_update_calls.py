@@ -72,6 +72,22 @@ async def test_a_call_that_cannot_be_met_says_why(open_gateway, vllm, body, stat
     assert text in answer.json()["error"]["message"]
 
 
+async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gateway, node, vllm):
+    await node.commit(1)
+    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=0.05)
+    await gateway.at(1)
+    serving = gateway.updater.serving
+
+    async def message():
+        return (await gateway.ask("/update_weights", {"weight_dir": "step_2"})).json()["error"]["message"]
+
+    assert "publishes to this stream" in await message()
+    serving.waiting = "version 2 needs a restart, and waits for its turn"
+    assert "and waits for its turn; try again" in await message()
+    serving.engine_stopped("starting vllm on version 2")
+    assert "starting vllm on version 2; try again" in await message()
+
+
 async def test_every_field_that_a_trainer_reads_has_its_number(open_gateway, node, sglang):
     await node.commit(7, label="weight_v000002")
     gateway = await open_gateway(sglang, wait_on_update_calls=True)
