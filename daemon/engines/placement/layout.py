@@ -68,6 +68,8 @@ class Layout:
         """Scales that matched while they were powers of two. DeepGEMM requantizes a layer with any other scale."""
         self.unequal: list[str] = []
         """Unquantized matrices that `calibrate` found different. The engine transforms them, or never loaded them."""
+        self.starved: set[str] = set()
+        """Unprobed modules whose probe may work later, because one has run out of memory."""
         self._model, self._repacker = model, repacker
         self._modules = defaultdict(torch.nn.Module, model.named_modules())  # a model may make up parameter names
         self._layout = formats_of(checkpoint)
@@ -169,11 +171,12 @@ class Layout:
             for name, fed in self._parameters.items()
             if names is not None and all(self.trace.sources[parameter].isdisjoint(names) for parameter in fed)
         }
+        moved = {name for name, each in self._repackings.items() if each.moves.keys() == self._as_loaded[name].keys()}
         known = {
             self._modules[name]
-            for name, repacking in self._repackings.items()
-            if repacking.moves.keys() == self._as_loaded[name].keys() == _own(self._modules[name]).keys()
-            and len(self._fed(name)) == len(repacking.moves)
+            for name in moved | self.starved  # a probe is repeated only after a reload, so that must work without it
+            if self._as_loaded[name].keys() == _own(self._modules[name]).keys()
+            and len(self._fed(name)) == len(self._as_loaded[name])
             and self.trace.unfilled.isdisjoint(self._fed(name))
         }
         return self._repacker.reloading(idle, known)

@@ -239,8 +239,6 @@ class WeightMap(Layout):
     """Writes and compares the direct tensors of a layout."""
 
     def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint, repacker: Repacker | None = None) -> None:
-        self.starved: set[str] = set()
-        """Unprobed modules that `probe_again` may succeed with, because a probe has run out of memory."""
         super().__init__(model, checkpoint, repacker)
         self.source_formats = formats_of(checkpoint)
         self._compiled: tuple[int, Patcher] | None = None

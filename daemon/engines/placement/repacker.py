@@ -56,7 +56,8 @@ class Repacker(ABC):
     ) -> contextlib.AbstractContextManager[None]:
         """Return the context for a reload that gives the `idle` modules no tensors.
 
-        The `known` modules keep their parameters' names, and a load only fills these and moves their elements.
+        The `known` modules keep their parameters' names, and a load only fills these and moves their elements. Where a
+        probe ran out of memory, the moving is assumed.
         """
         return contextlib.nullcontext()
 

@@ -72,7 +72,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
     SGLang post-processes every module after a partial reload, which interleaves rows a second time. The `idle` modules,
     which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, so the `known`
-    modules, whose post-processing has been probed, get their first formats back until they are processed again.
+    modules get their first formats back until they are processed again.
     """
     from sglang.srt.model_loader import loader
 
@@ -124,8 +124,9 @@ def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
 def _move_back(module: torch.nn.Module, old: dict[str, torch.Tensor]) -> None:
     for name, data in old.items():
         parameter = getattr(module, name)
-        if tensor_format(parameter) == tensor_format(data):
-            parameter.data = data.copy_(parameter.data)
+        if tensor_format(parameter) != tensor_format(data):
+            raise RuntimeError(f"the engine did not convert {type(module).__name__}.{name} for its kernels again")
+        parameter.data = data.copy_(parameter.data)
 
 
 @contextlib.contextmanager

@@ -19,6 +19,7 @@ import torch
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.engines import plugin_protocol as commands
 from patchswarm.daemon.engines.checkpoint import MappedCheckpoint
+from patchswarm.daemon.engines.placement import probe
 from patchswarm.daemon.engines.placement.module_state import addresses, held_tensors
 
 from . import gpu_libraries
@@ -28,7 +29,8 @@ from .cases import Case
 def run(engine, folder, stream, socket):
     """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check.
 
-    Last, take a relative delta without files, and verify the result against the signed sums.
+    Last, take a relative delta without files, and verify the result against the signed sums. A second engine, whose
+    probes run out of memory, reloads 3.
     """
     paths = {version: folder / str(version) for version in (1, 2, 3)}
     worker = engine.start(paths[3])
@@ -38,11 +40,16 @@ def run(engine, folder, stream, socket):
     before, size = addresses(worker.model), _size(paths[1], None)
     result = {"reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
 
-    def call(command):
+    def call(command, worker=worker):
         while (reply := worker.handle(msgspec.json.encode(command).decode())).pending:
             time.sleep(0.01)
         assert not reply.error, reply.error
         return reply
+
+    with mock.patch.object(probe._Probe, "run", side_effect=torch.OutOfMemoryError):
+        call(commands.Reload(str(paths[3])), other)
+    held = _contents(other.model)
+    result["differing"] += ["unprobed " + ".".join(key) for key in fresh[3] if held.get(key) != fresh[3][key]]
 
     for end, check, relative in [(2, False, False), (3, False, False), (2, True, False), (3, False, True)]:
         delta = Client(socket).delta(stream, end - 1, end)
