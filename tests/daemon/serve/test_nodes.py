@@ -67,6 +67,7 @@ def weights(serve):
     return [event["weights"] for event in events(serve, "rank")]
 
 
+@pytest.mark.extended
 async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
     hold = root / "hold"
     await publish(head, root, 1)
@@ -174,8 +175,7 @@ async def test_the_first_node_stops_in_order_during_a_start(head, root, node):
         assert (await first.ended(), "Traceback" in first.log, alive(engine)) == (0, False, [])
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("rebuild", ["each-step", "on-demand"])
+@pytest.mark.parametrize("rebuild", [pytest.param("each-step", marks=pytest.mark.extended), "on-demand"])
 async def test_the_nodes_wait_out_a_bad_version_and_start_on_the_next_good_one(head, root, node, rebuild):
     options = ("--max-starts", "1", "--rebuild", rebuild)
     await publish(head, root, 1)

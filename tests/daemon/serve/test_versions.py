@@ -158,6 +158,7 @@ async def test_other_failures_on_a_new_version_do_not_end_the_command_either(roo
             assert await generated(serve) == (1, 1)
 
 
+@pytest.mark.extended
 async def test_a_new_host_waits_while_no_version_fits_and_starts_on_the_first_that_does(cluster):
     await cluster.publish(None)
     async with cluster.serve("--max-starts", "1") as serve:
