@@ -30,6 +30,8 @@ class Tail:
 
     def __init__(self, output: IO[bytes], errors: IO[bytes]) -> None:
         self._kept, self._lock = bytearray(), threading.Lock()
+        self._unfinished = {1: b"", 2: b""}
+        """Each stream's last line, which is kept apart so that the other stream does not write into it."""
         # Threads, because a write blocks while nobody reads our output, and the gateway must go on.
         self._threads = [
             threading.Thread(target=self._copy, args=each, name="engine-output", daemon=True)
@@ -46,13 +48,15 @@ class Tail:
     def text(self) -> str:
         """Return what is kept."""
         with self._lock:
-            return self._kept.decode(errors="replace")
+            return (self._kept + b"\n".join(self._unfinished.values())).decode(errors="replace")
 
     def _copy(self, source: IO[bytes], target: int) -> None:
         with source:
             while data := os.read(source.fileno(), 1 << 16):
                 with self._lock:
-                    self._kept += data
+                    lines, end, rest = (self._unfinished[target] + data).rpartition(b"\n")
+                    self._unfinished[target] = rest[-_TAIL_BYTES:]
+                    self._kept += lines + end
                     del self._kept[:-_TAIL_BYTES]
                 _write(target, data)
 

@@ -1,5 +1,7 @@
 """What follows a failed start, and which line of the engine's output is named as its cause."""
 
+import os
+import time
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -9,7 +11,7 @@ from hypothesis import strategies as st
 
 from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.version_policy import Applied
-from patchswarm.daemon.serve.engine_output import find_cause
+from patchswarm.daemon.serve.engine_output import Tail, find_cause
 from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts
 from patchswarm.daemon.serve.version_choice import VersionChoice
 from patchswarm.daemon.serve.weights import describe
@@ -153,6 +155,19 @@ def test_a_new_host_restores_only_one_version_on_a_guess():
 )
 def test_the_cause_is_the_error_that_the_others_follow_from(output, cause):
     assert find_cause(output, ["s3cret"]) == cause
+
+
+def test_half_a_line_on_one_stream_does_not_hide_the_error_on_the_other():
+    (output, to_output), (errors, to_errors) = os.pipe(), os.pipe()
+    tail = Tail(os.fdopen(output, "rb"), os.fdopen(errors, "rb"))
+    for target, text in (to_output, "loading"), (to_errors, "ValueError: no"), (to_output, " 50%"), (to_errors, " GPU"):
+        os.write(target, text.encode())
+        while text not in tail.text():
+            time.sleep(0.01)
+    os.close(to_output)
+    os.close(to_errors)
+    tail.drain()
+    assert find_cause(tail.text()) == "ValueError: no GPU"
 
 
 @given(st.text(), st.integers(1, 1000))
