@@ -25,14 +25,16 @@ if TYPE_CHECKING:
 def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> None:
     """List the version that each host has committed and serves.
 
-    An engine on several nodes is one line, that of its first node. With --json, the others are listed as workers.
+    An engine on several nodes is one line, that of its first node. Another node is listed only while it has a problem
+    of its own, and always with --json.
     """
     status = client_of(home, socket).fleet(stream)
     if as_json:
         console.print_json(status)
     else:
         headers = ("HOST", "NODE", "SITE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
-        console.print_columns(headers, [_row(host) for host in status.hosts if host.role != "worker"])
+        shown = [host for host in status.hosts if host.role != "worker" or (host.online and host.problem)]
+        console.print_columns(headers, [_row(host) for host in shown])
 
 
 def _row(host: FleetHost) -> list[str]:

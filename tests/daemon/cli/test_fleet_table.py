@@ -1,0 +1,27 @@
+"""Which hosts `patchswarm fleet` lists."""
+
+from types import SimpleNamespace
+
+from click.testing import CliRunner
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.cli.monitoring import fleet
+from patchswarm.daemon.client.fleet import FleetHost
+
+
+def test_another_node_of_an_engine_is_listed_only_with_a_problem_of_its_own(monkeypatch):
+    def host(name, role, problem="", online=True):
+        facts = {"node": name, "site": "b", "source": "report", "last_contact_s": 1}
+        return FleetHost(name=name, role=role, online=online, problem=problem, **facts)
+
+    hosts = [
+        host("first", "rollout"),
+        host("healthy", "worker"),
+        host("full", "worker", "no space left"),
+        host("replaced", "worker", "no space left", online=False),
+    ]
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
+    lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
+    assert [line.split()[0] for line in lines] == ["first", "full"]
+    assert lines[1].endswith("no space left")
