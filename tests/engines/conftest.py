@@ -69,6 +69,7 @@ ARGUMENTS = {
     "vllm-pp2-each_step-nodes": "--pipeline-parallel-size 2 --distributed-executor-backend mp",
     "vllm-moe-dp2-ep2-nodes": "--data-parallel-size 2 --api-server-count 1 --enable-expert-parallel",
     "sglang-moe-tp2-nodes": "--tp-size 2",
+    "vllm-tp2-slurm": "--tensor-parallel-size 2",
     "vllm-layouts": "",
     "sglang-layouts": "",
     "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
@@ -91,7 +92,7 @@ KERNELS = ("requantizing", "caching")
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
-NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py"]
+NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 

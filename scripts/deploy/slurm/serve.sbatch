@@ -59,13 +59,18 @@ take_home() {
 
 # Run `serve` on one node. $1 lists the job's nodes by rank, and the rest are its arguments.
 task() {
-  local home rank=0 node port own=() ranked=() pid stopping='' code
+  local home rank=0 node address port own=() ranked=() pid stopping='' code
   for node in $1; do
     [[ $node == "$SLURMD_NODENAME" ]] && break
     rank=$((rank + 1))
   done
   shift
-  ((SLURM_JOB_NUM_NODES > 1)) && ranked=(--node-rank "$rank")
+  if ((SLURM_JOB_NUM_NODES > 1)); then
+    ranked=(--node-rank "$rank")
+    # The engines would take the address of the default route, which compute nodes often lack.
+    address=$(own_address)
+    export VLLM_HOST_IP=${VLLM_HOST_IP:-$address} SGLANG_HOST_IP=${SGLANG_HOST_IP:-$address}
+  fi
   trap 'stopping=yes' TERM
   # The engine needs all of its nodes, so the end of one task stops the others.
   trap '[[ $stopping ]] || scancel --signal=TERM "$(job_id).$SLURM_STEP_ID" 2>/dev/null' EXIT
@@ -143,7 +148,7 @@ scontrol show config | grep -E '^ProctrackType +=' | grep -qE 'linuxproc|pgid' &
 trap : TERM
 srun --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --cpu-bind=none --mpi=none --export=ALL --propagate=NONE \
   --label --kill-on-bad-exit=0 --wait=120 \
-  bash -uc "$(declare -f say refuse job_id free_ports take_home task wait_for); task \"\$@\"" bash \
+  bash -uc "$(declare -f say refuse job_id free_ports take_home own_address task wait_for); task \"\$@\"" bash \
   "$nodes" "${options[@]}" -- "${spanning[@]}" "$@" &
 wait_for $!
 
