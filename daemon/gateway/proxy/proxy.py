@@ -299,7 +299,7 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
-        elif behind := self._serving.delay:
+        elif behind := self._attempts.refusal(follower) or self._serving.delay:
             why = behind
         elif self._attempts.failure:
             why = f"the last update failed: {self._attempts.failure}"

@@ -104,6 +104,9 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         await cluster.fleet_says(f"version 2 {cause}")
         assert f"serving 1, version 2 {cause}" in await cluster.command("wait", "--timeout", "0")
         assert (UNKNOWN in serve.log, len(cluster.copies())) == (True, 1)
+        newer = {"model": "qwen", "prompt": "a", "weight_version": {"min_version": 2, "wait_s": 0}}
+        status, answer = await serve.ask("/v1/completions", newer)
+        assert (status, f"version 2 {cause}" in answer["message"]) == (409, True), answer
 
         crash(serve)
         await serve.serving(1, starts=3)
