@@ -52,7 +52,16 @@ _GATEWAY: Final = _borrowed(
 )
 
 
-@click.command()
+class _Serve(click.Command):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Say where an option that `serve` does not know may belong."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            raise click.UsageError(f"{error.format_message()} The engine's own options go after '--'.", ctx) from None
+
+
+@click.command(cls=_Serve)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ENGINE_ARGUMENTS]...")
 @click.option(
     "--join",

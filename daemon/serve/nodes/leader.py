@@ -94,7 +94,8 @@ class Seat(Member):
         """Why nothing can start on the member, or ""."""
         if self.report is None or self.silent_s > _QUIET_S:
             gone = self.report and ("has left" if self.report.leaving else "does not answer")
-            return f"{self.name} {self.refusal or gone or 'has not joined'}"
+            new = f"has not joined with --node-rank {self.rank} and this node's --group-port"
+            return f"{self.name} {self.refusal or gone or new}"
         return f"{self.name} is stopping" if self.report.leaving or self.report.running else ""
 
     async def until_committed(self, version: VersionInfo) -> None:
@@ -148,7 +149,7 @@ class Leader(OtherNodes):
         node = node_of(request.get_extra_info("ssl_object"))
         answer: Order | Refusal
         if not await self._roster.has(node):
-            answer = Refusal("its daemon does not know this node yet, or this node was revoked")
+            answer = Refusal(f"this node {self._roster.why_not(node)}")
         else:
             try:
                 report = msgspec.json.decode(await request.read(), type=Report)

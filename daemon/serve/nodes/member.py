@@ -40,6 +40,7 @@ _log: Final = structlog.get_logger(__name__)
 
 _ANSWER_S: Final = 10.0
 _ANSWER_BYTES: Final = 16384
+_SAME_SETTINGS: Final = "give every node the same options, and the same storage.rebuild in its home's config.toml"
 _DRAINED_S: Final = 3.0
 """How much longer than the grace period the leader gets to order the stop."""
 
@@ -150,9 +151,9 @@ class MemberNode:
                     self._problem, heard_s = "", time.monotonic()
                     self._obey(answer)
                 elif answer.final:
-                    raise BadInputError(answer.reason, remedy="give every node the same settings")
+                    raise BadInputError(answer.reason, remedy=_SAME_SETTINGS)
                 else:
-                    self._problem = f"waiting for node 0 at {self._leader}: {answer.reason}"
+                    self._problem = f"waiting for node 0 at {self._leader}, its --group-port: {answer.reason}"
                     if time.monotonic() - heard_s > SILENT_S:
                         self._obey(Order())
                 running = f"running {self._command.kind} as node {self._state.rank}"
@@ -167,7 +168,7 @@ class MemberNode:
             async with session.post(f"https://{self._leader}{PATH}", data=msgspec.json.encode(self._state)) as response:
                 assert isinstance(response, _Response)
                 if not await self._roster.has(response.node):
-                    return Refusal("this node's daemon does not know that node yet, or it was revoked")
+                    return Refusal(f"that node {self._roster.why_not(response.node)}")
                 if (response.content_length or _ANSWER_BYTES) >= _ANSWER_BYTES:
                     return Refusal("it is no node of an engine")
                 body = await response.read()

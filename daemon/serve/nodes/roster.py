@@ -23,6 +23,8 @@ class Roster:
     def __init__(self, client: AsyncClient, own: str) -> None:
         self._client, self._own = client, own
         self._members = {own}
+        self._former: set[str] = set()
+        """The nodes that were removed last."""
         self._asked_s = -math.inf
 
     async def has(self, node: str) -> bool:
@@ -31,5 +33,10 @@ class Roster:
             self._asked_s = time.monotonic()
             with contextlib.suppress(LocalError, TimeoutError):
                 async with asyncio.timeout(_ASK_S):  # a daemon that hangs must not pass for a node that is gone
-                    self._members = {self._own, *(peer.node for peer in await self._client.peers())}
+                    members = {self._own, *(peer.node for peer in await self._client.peers())}
+                self._former, self._members = self._members - members or self._former, members
         return node in self._members
+
+    def why_not(self, node: str) -> str:
+        """Say why `has` has not found a node. The daemons take a moment to meet in every first start."""
+        return "was revoked or has left" if node in self._former else "is not a known member yet"

@@ -198,6 +198,13 @@ def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatc
     assert (result.exit_code, said in result.output) == (Exit.BAD_INPUT, True), result.output
 
 
+def test_an_engine_option_before_the_separator_is_told_its_place():
+    result = CliRunner().invoke(main, ["serve", "--engine", "vllm", "--tensor-parallel-size", "2"])
+    assert result.exit_code == 2
+    assert "--tensor-parallel-size" in result.output
+    assert "go after '--'" in result.output
+
+
 @pytest.mark.parametrize(
     ("plugin", "in_memory", "more", "chosen"),
     [

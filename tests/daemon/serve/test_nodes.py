@@ -218,6 +218,7 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         assert await generated(first) == (1, 1)
         await second.until(lambda: weights(second) == [1])
 
+        assert "revoked" not in second.log
         revoked = Identity.load(Home.at(root / "n1"))
         line = ["revoke", revoked.node_id.hex(), "--home", str(head.home.root)]
         result = await asyncio.to_thread(CliRunner().invoke, main, line)
