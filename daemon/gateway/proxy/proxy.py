@@ -299,12 +299,14 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
-        elif behind := self._attempts.refusal(follower) or self._serving.delay:
+        elif behind := self._serving.delay:
             why = behind
         elif self._attempts.failure:
             why = f"the last update failed: {self._attempts.failure}"
         elif on_its_way is not None:
             why = f"version {on_its_way['version']} is being fetched"
+        elif self._attempts.target is None and (refused := self._attempts.refusal(follower)):
+            why = refused
         elif follower.current is not None and (order is None or follower.current > order):
             why = f"version {follower.current[1]} is on this host, and its update is being prepared"
         elif follower.failure:

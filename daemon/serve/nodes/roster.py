@@ -39,4 +39,5 @@ class Roster:
 
     def why_not(self, node: str) -> str:
         """Say why `has` has not found a node. The daemons take a moment to meet in every first start."""
-        return "was revoked or has left" if node in self._former else "is not a known member yet"
+        unknown = "is not a known member yet; if this lasts, check that it is still a member"
+        return "was revoked or has left" if node in self._former else unknown
