@@ -65,7 +65,7 @@ ARGUMENTS = {
     "sglang-moe-tp2-served-once": "--tp-size 2",
     "vllm-mtp-full-gpu": "",
     "sglang-tp2-watchdog": "--watchdog-timeout 10 --tp-size 2",
-    "vllm-dense-tp2-nodes": "--tensor-parallel-size 2 --distributed-executor-backend mp",
+    "vllm-tp2-nodes": "--tensor-parallel-size 2 --distributed-executor-backend mp",
     "vllm-pp2-each_step-nodes": "--pipeline-parallel-size 2 --distributed-executor-backend mp",
     "vllm-moe-dp2-ep2-nodes": "--data-parallel-size 2 --api-server-count 1 --enable-expert-parallel",
     "sglang-moe-tp2-nodes": "--tp-size 2",

@@ -16,9 +16,7 @@ from .launch import ROOT, isolate
 def main() -> int:
     usage = "%(prog)s [vllm|sglang] [--short] [PYTEST OPTIONS]"
     parser = argparse.ArgumentParser("scripts/test_engines", usage, __doc__, allow_abbrev=False)
-    parser.add_argument(
-        "--short", action="store_true", help="run only a dense model; in vLLM also on two nodes, and gpt-oss"
-    )
+    parser.add_argument("--short", action="store_true", help="run only a dense model; in vLLM also gpt-oss")
     options, rest = parser.parse_known_args()
     engines = []
     while rest and not rest[0].startswith("-"):
