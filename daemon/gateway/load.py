@@ -1,0 +1,102 @@
+"""Read the engine's load, and report it to routers in the answer to their health checks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import re
+from collections.abc import MutableMapping
+from dataclasses import dataclass
+from typing import Final, Self
+
+import msgspec
+
+from .admission import AdmissionGate
+from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError
+
+LOAD_HEADER: Final = "X-Patchswarm-Load"
+POLL_S: Final = 0.5
+_TIMEOUT_S: Final = 5.0
+_REPORT: Final = re.compile(r"(\d{1,12}) (\d{1,6}) (\d{1,6}) (\d{1,6}) (100|\d{1,2})", re.ASCII)
+_VLLM_GAUGES: Final = ("num_requests_running", "num_requests_waiting", "kv_cache_usage_perc")
+
+
+@dataclass(frozen=True, slots=True)
+class LoadReport:
+    """One reading. The engine counts sequences, of which a request can have several."""
+
+    serial: int
+    requests: int = 0
+    """Those that the gateway has passed to the engine, from all routers and clients."""
+    running: int = 0
+    waiting: int = 0
+    cache_percent: int = 0
+    """How much of the KV cache the running sequences take."""
+
+    def __str__(self) -> str:
+        return f"{self.serial} {self.requests} {self.running} {self.waiting} {self.cache_percent}"
+
+    @classmethod
+    def parse(cls, text: str) -> Self | None:
+        """Read the header's value, or return None if it is anything else."""
+        found = _REPORT.match(text)
+        return cls(*map(int, found.groups())) if found else None
+
+
+class _Rank(msgspec.Struct):
+    """A data-parallel rank, with the names of SGLang's /v1/loads."""
+
+    num_running_reqs: float = 0
+    num_waiting_reqs: float = 0
+    token_usage: float = 0
+
+
+class _Loads(msgspec.Struct):
+    loads: list[_Rank]
+
+
+async def report_load(engine: Engine, gate: AdmissionGate, headers: MutableMapping[str, str]) -> None:
+    """Keep LOAD_HEADER current until cancelled. It is absent if the engine does not report its load.
+
+    An engine is asked once when it begins to serve, and then only while it has requests.
+    """
+    if engine.name not in {"vllm", "sglang"}:
+        return
+    headers[LOAD_HEADER], was_asked = str(LoadReport(0)), False
+    for serial in itertools.count(1):
+        if gate.blocked:
+            was_asked = False
+        elif gate.active or not was_asked:
+            with contextlib.suppress(EngineError):  # the last report stays while a busy engine does not answer
+                if report := _summarize(serial, await _ranks(engine), gate.active):
+                    headers[LOAD_HEADER] = str(report)
+                else:
+                    headers.pop(LOAD_HEADER, None)
+            was_asked = True
+        elif LOAD_HEADER in headers:
+            headers[LOAD_HEADER] = str(LoadReport(serial))
+        await asyncio.sleep(POLL_S)
+
+
+async def _ranks(engine: Engine) -> list[_Rank]:
+    """Return [] for an engine that has no such report, like vLLM with --disable-log-stats. Raises EngineError."""
+    try:
+        if engine.name == "sglang":
+            answer = await engine.call("GET", "/v1/loads?include=core", timeout_s=_TIMEOUT_S)
+            return msgspec.convert(answer, _Loads).loads
+        text = str(await engine.call("GET", "/metrics", timeout_s=_TIMEOUT_S))
+        gauges = (re.findall(rf"\nvllm:{name}(?:{{.*}})? (\S+)", f"\n{text}") for name in _VLLM_GAUGES)
+        running, *others = gauges
+        ranks = itertools.zip_longest(running, *others, fillvalue=0) if running else ()
+        return [_Rank(*map(float, rank)) for rank in ranks]
+    except (EngineAnswerError, EngineRefusedError, ValueError):
+        return []
+
+
+def _summarize(serial: int, ranks: list[_Rank], requests: int) -> LoadReport | None:
+    running, waiting = sum(each.num_running_reqs for each in ranks), sum(each.num_waiting_reqs for each in ranks)
+    usage = sum(each.token_usage for each in ranks)
+    if not ranks or not all(0 <= each < 1e6 for each in (running, waiting, usage)):
+        return None
+    return LoadReport(serial, requests, round(running), round(waiting), min(round(100 * usage / len(ranks)), 100))
