@@ -132,8 +132,10 @@ class Proxy:
         """Return the IDs that the engine has for running requests whose callers chose this short one."""
         return [longer for chosen in self._handlers.values() for longer, own in chosen.items() if own == rid]
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answer one request. Raises GatewayError for what is answered here."""
+    async def handle(
+        self, request: web.Request, admitted: Callable[[ProxiedRequest], None] = lambda _exchange: None
+    ) -> web.StreamResponse:
+        """Answer one request, which `admitted` sees before the engine. Raises GatewayError for a refusal."""
         chosen: dict[str, str] = {}
         if task := asyncio.current_task():  # aiohttp writes the returned response in the same task
             self._handlers[task] = chosen
@@ -182,6 +184,7 @@ class Proxy:
             if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
                 changes = changes | _longer_ids(body | changes, path, chosen)
             self._rewrite(exchange, body, changes, kind)
+            admitted(exchange)
             self._gate.unsalted |= len(named) > 1  # admitted under one stream, it must end before any is updated
             return await self._forward(exchange)
         except asyncio.CancelledError:
