@@ -5,9 +5,11 @@ WeightVersionNotReady is a flat object, as rollout clients expect. The others ar
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from ..errors import DaemonError, Exit
+
+RAN_HEADER: Final = "X-Patchswarm-Ran"
 
 
 class GatewayError(DaemonError):
@@ -128,6 +130,20 @@ class EngineUnavailableError(GatewayError):
     remedy = "see the engine's log, and try again"
     status = 503
     retry_after_s = 1
+
+
+class EngineFailedError(EngineUnavailableError):
+    """The engine failed while it had this request, which may be the cause. A router repeats that at most twice."""
+
+    @property
+    def type(self) -> str:
+        """Clients know it under its base class's name."""
+        return "EngineUnavailable"
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """Tells it from the refusal of a request that never ran."""
+        return super().headers | {RAN_HEADER: "true"}
 
 
 class WeightVersionMovedError(GatewayError):

@@ -37,6 +37,7 @@ from .errors import (
     UnauthorizedError,
     WeightVersionNotReadyError,
 )
+from .load import report_load
 from .metrics import render_metrics
 from .proxy.control_right import ControlRight
 from .proxy.generation_control import GenerationControl
@@ -123,6 +124,8 @@ class GatewayConfig:
     """Share of the stream's supervised engines that may restart at a time."""
     stall_timeout_s: float = STALL_S
     """How long the engine may take for a call that loads nothing."""
+    prefix_cache_age: int = 0
+    """How many versions old a session's cached prefix may be. With 0, no prefix outlives an update."""
 
     @property
     def streams(self) -> list[str]:
@@ -297,6 +300,7 @@ async def _leader(
 
     app = _app(config, right)
     _add_status(app, status, proxy)
+    tasks.create_task(report_load(engine, gate, app[_HEALTH_HEADERS]))
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
