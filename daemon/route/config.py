@@ -39,7 +39,12 @@ API_BACKEND: Final = f"{BACKEND}-api"
 RELAY: Final = f"{BACKEND}-relay"
 RELAY_VARIABLE: Final = "proc.relay"
 """Holds the relay's address, if the configuration has a relay."""
-VARIABLES: Final = {STREAM_HEADER: "proc.ps_stream", CLUSTER_HEADER: "proc.ps_cluster", NODE_HEADER: "proc.ps_node"}
+VARIABLES: Final = {
+    STREAM_HEADER: "proc.ps_stream",
+    CLUSTER_HEADER: "proc.ps_cluster",
+    NODE_HEADER: "proc.ps_node",
+    "X-Patchswarm-Pause": "proc.ps_pause",
+}
 """By header, the variable that holds its value in every request and health check."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
@@ -181,6 +186,9 @@ listen {RELAY}
         if self.control_from:
             naming += [f"acl may_control src {ipaddress.ip_network(each)}" for each in self.control_from]
             naming += [f"http-request set-header {NODE_HEADER} {GUEST} unless may_control"]
+        if self.session_header.lower() != "x-session-id":
+            value = f"req.fhdr({self.session_header})"
+            naming += [f"http-request set-header X-Patchswarm-Session %[{value},sha1,hex] if {{ {value} -m found }}"]
         rules = "\n    ".join(naming)
         checked = " ".join(f"hdr {header} %[var({name})]" for header, name in VARIABLES.items())
         session = f"req.fhdr({self.session_header})"
