@@ -6,51 +6,29 @@ bytes, including the NaN and Infinity that engines emit for logprobs.
 
 from __future__ import annotations
 
-import json
+import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from .errors import EngineGarbageError
 
-_SPACE: Final = re.compile(r"[ \t\n\r]*")
-_BETWEEN: Final = re.compile(r"[ \t\n\r]*[,:]?[ \t\n\r]*")
+_MASKS: Final = ((b"-Infinity", b"[       ]"), (b"Infinity", b"[      ]"), (b"NaN", b"[ ]"))
+"""Python's writer emits these words, which msgspec refuses. Each mask has the same length, and is valid exactly where
+its word is: as a value, and inside a string."""
+_SURROGATE_MASKS: Final = ((rb"\ud", rb"\u0"), (rb"\uD", rb"\u0"))
+"""The same for half of a surrogate pair."""
+_BEFORE_ELEMENT: Final = re.compile(rb"\s*[\[,]\s*")
+_BEFORE_MEMBER: Final = re.compile(rb'\s*[{,]\s*("(?:[^"\\]++|\\.)*+")\s*:\s*')
 
 MAX_EVENT_BYTES: Final = 256 * 1024 * 1024
 """A longer server-sent event is no event of an engine. Routing replay in a last chunk takes tens of megabytes."""
 
 Members = dict[str, msgspec.Raw]
-
-
-def cut(data: bytes) -> Iterator[tuple[str, bytes]]:
-    """Name and value, as it stands, of each member of an object; of a list's elements with no name.
-
-    Raises ValueError for what Python's reader does not read, and for any other value than an object or a list.
-    """
-    text = data.decode()
-    whole = json.loads(text)  # from here on it is known to be well-formed
-    if not isinstance(whole, dict | list):
-        raise ValueError("neither an object nor a list")  # noqa: TRY004 -- of a value, not of an argument
-    scan = json.JSONDecoder().raw_decode
-    position = _after(_SPACE, text, _after(_SPACE, text, 0) + 1)
-    while text[position] not in "}]":
-        name = ""
-        if isinstance(whole, dict):
-            name, position = scan(text, position)
-            position = _after(_BETWEEN, text, position)
-        start = position
-        _, position = scan(text, position)
-        yield name, text[start:position].encode()
-        position = _after(_BETWEEN, text, position)
-
-
-def _after(pattern: re.Pattern[str], text: str, position: int) -> int:
-    match = pattern.match(text, position)
-    assert match is not None, "both patterns match nothing too"
-    return match.end()
+_Elements = list[msgspec.Raw]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,32 +45,64 @@ Judge = Callable[[str | None], Mark]
 
 def members(data: bytes | msgspec.Raw) -> Members | None:
     """The members of a JSON object, each value as it stands; None for any other JSON. Raises msgspec.DecodeError."""
-    if not _starts(data, b"{"):
-        return None
+    return dict(_split(data)) if _starts(data, b"{") else None
+
+
+def cut(data: bytes) -> Iterator[tuple[str, bytes]]:
+    """Name and value, as it stands, of each member of an object; of a list's elements with no name.
+
+    Raises ValueError for what Python's reader does not read, and for any other value than an object or a list.
+    """
     try:
-        return msgspec.json.decode(data, type=Members)
-    except msgspec.DecodeError:
-        return dict(_cut(data))  # NaN and Infinity are all that it may be
+        return ((name, bytes(value)) for name, value in _split(data.lstrip()))
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
 
 
-def _elements(data: bytes | msgspec.Raw) -> list[msgspec.Raw]:
-    """The elements of a JSON list, each as it stands. Raises msgspec.DecodeError."""
+class _Name:
+    """A member's name that equals no other, so that a name which occurs twice keeps both of its places."""
+
+
+def _split(data: bytes | msgspec.Raw) -> Iterable[tuple[str, msgspec.Raw]]:
+    """Return an object's members or a list's elements, without decoding or copying their values.
+
+    If msgspec would refuse what Python's reader takes, it reads a masked copy. The lengths of the values in that copy
+    then locate them in `data`.
+    """
+    is_object, masked = _starts(data, b"{"), _masked(data, _MASKS)
+    if masked is data:
+        with contextlib.suppress(msgspec.DecodeError):
+            return _decode(data, Members).items() if is_object else [("", each) for each in _decode(data, _Elements)]
+    masked = _masked(masked, _SURROGATE_MASKS)
+    values = _decode(masked, dict[_Name, msgspec.Raw]).values() if is_object else _decode(masked, _Elements)
+    parts, position, view = [], 0, memoryview(data)
+    for value in values:
+        before = (_BEFORE_MEMBER if is_object else _BEFORE_ELEMENT).match(view, position)
+        assert before is not None, "the copy is well-formed"
+        position = before.end() + len(value)
+        parts.append((_decode(before[1], str) if is_object else "", msgspec.Raw(view[before.end() : position])))
+    return parts
+
+
+def _masked(data: bytes | msgspec.Raw, masks: Iterable[tuple[bytes, bytes]]) -> bytes | msgspec.Raw:
+    """Return a copy with these masks, or `data` itself if it needs none."""
+    masked = original = bytes(data)
+    for word, mask in masks:
+        if word.lstrip(b"-")[0] in masked:  # the search for one byte is ten times as fast
+            masked = masked.replace(word, mask)
+    return data if masked is original else masked
+
+
+def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
     try:
-        return msgspec.json.decode(data, type=list[msgspec.Raw])
-    except msgspec.DecodeError:
-        return [value for _, value in _cut(data)]
-
-
-def _cut(data: bytes | msgspec.Raw) -> list[tuple[str, msgspec.Raw]]:
-    try:
-        return [(name, msgspec.Raw(value)) for name, value in cut(bytes(data))]
-    except (ValueError, RecursionError) as error:
+        return msgspec.json.decode(data, type=kind, dec_hook=lambda *_: _Name())
+    except (UnicodeDecodeError, RecursionError) as error:
         raise msgspec.DecodeError(f"JSON is malformed: {error}") from None
 
 
 def assemble(object_: Members) -> bytes:
     """The JSON object with these members."""
-    return b"{" + b",".join(msgspec.json.encode(name) + b":" + bytes(value) for name, value in object_.items()) + b"}"
+    return msgspec.json.encode(object_)
 
 
 def encode(value: object) -> msgspec.Raw:
@@ -104,10 +114,10 @@ def stamp(body: bytes | msgspec.Raw, judge: Judge) -> bytes:
     """`body`, one JSON answer or a list of them, with its marks. Raises EngineGarbageError for what is no JSON."""
     try:
         if _starts(body, b"["):
-            return b"[" + b",".join(stamp(answer, judge) for answer in _elements(body)) + b"]"
+            return b"[" + b",".join(stamp(answer, judge) for _, answer in _split(body)) + b"]"
         answer = members(body)
         if answer is None:
-            msgspec.json.decode(body)
+            _decode(_masked(body, _MASKS + _SURROGATE_MASKS), object)
             return bytes(body)
         return assemble(_stamped(answer, judge))
     except msgspec.DecodeError as error:
@@ -135,8 +145,7 @@ def _fields(mark: Mark) -> Members:
 
 
 def _label(value: msgspec.Raw | None) -> str | None:
-    label = None if value is None else msgspec.json.decode(value)
-    return label if isinstance(label, str) else None
+    return _decode(value, str) if value is not None and _starts(value, b'"') else None
 
 
 def _starts(data: bytes | msgspec.Raw, bracket: bytes) -> bool:
@@ -149,7 +158,6 @@ _LAST: Final = re.compile(
 )
 """What an event that ends an answer, or sums it up, has and others have not. Inside a string its quotes would be
 escaped, so text that the model wrote never matches."""
-_BOUNDARY: Final = re.compile(rb"(\r?\n\r?\n)")
 
 
 class StreamStamper:
@@ -162,10 +170,11 @@ class StreamStamper:
     def feed(self, chunk: bytes) -> bytes:
         """What can be sent on after `chunk` came in. Raises EngineGarbageError, and what the judge raises."""
         if not self._partial and chunk.endswith((b"\n\n", b"\r\n\r\n")):
-            return chunk if _LAST.search(chunk) is None else self._pass(chunk)
+            return self._pass(chunk)
         start = max(0, len(self._partial) - 3)  # a boundary may have come in part
         self._partial += chunk
-        end = max((start + match.end() for match in _BOUNDARY.finditer(bytes(self._partial[start:]))), default=0)
+        found = ((self._partial.rfind(blank, start), len(blank)) for blank in (b"\n\n", b"\n\r\n"))
+        end = max((position + length for position, length in found if position >= 0), default=0)
         if not end:
             if len(self._partial) > MAX_EVENT_BYTES:
                 raise EngineGarbageError(f"the engine sent an event of more than {MAX_EVENT_BYTES} bytes")
@@ -182,15 +191,10 @@ class StreamStamper:
     def _pass(self, events: bytes) -> bytes:
         if _LAST.search(events) is None:
             return events
-        return b"".join(map(self._event, _BOUNDARY.split(events)))
-
-    def _event(self, event: bytes) -> bytes:
-        if _LAST.search(event) is None:
-            return event
-        lines = event.split(b"\n")
+        lines = events.split(b"\n")
         for number, line in enumerate(lines):
             if line.startswith(b"data:") and _LAST.search(line):
                 data = line[5:].rstrip(b"\r")
                 space = b" " if data.startswith(b" ") else b""
-                lines[number] = b"data:" + space + stamp(data.strip(), self._judge) + line[5 + len(data) :]
+                lines[number] = b"".join((b"data:", space, stamp(data.strip(), self._judge), line[5 + len(data) :]))
         return b"\n".join(lines)

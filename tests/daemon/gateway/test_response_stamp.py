@@ -1,6 +1,7 @@
 """Marks in answers: added without touching a byte of any other value, however the stream is cut."""
 
 import json
+import tracemalloc
 
 import msgspec
 import pytest
@@ -8,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from patchswarm.daemon.gateway.errors import EngineGarbageError
-from patchswarm.daemon.gateway.response_stamp import MAX_EVENT_BYTES, Mark, StreamStamper, assemble, members, stamp
+from patchswarm.daemon.gateway.response_stamp import MAX_EVENT_BYTES, Mark, StreamStamper, assemble, cut, members, stamp
 
 MARKS = {"weight_version": "3", "weight_version_start": 3, "weight_version_end": 5}
 json_values = st.recursive(
@@ -51,11 +52,11 @@ def test_a_batch_has_them_in_every_answer(answers, separators):
 @given(objects, layouts)
 def test_values_that_are_cut_out_and_put_back_keep_their_bytes(answer, separators):
     data = json.dumps(answer, separators=separators).encode()
-    cut = members(data)
-    assert {name: json.loads(bytes(value)) for name, value in cut.items()} == answer
-    for value in cut.values():
+    values = members(data)
+    assert {name: json.loads(bytes(value)) for name, value in values.items()} == answer
+    for value in values.values():
         assert bytes(value) in data
-    assert json.loads(assemble(cut)) == answer
+    assert json.loads(assemble(values)) == answer
 
 
 def test_numbers_are_not_read():
@@ -71,6 +72,44 @@ def test_numbers_that_json_does_not_have_pass_all_the_same():
         b'{"choices":[{"logprobs":[-Infinity,NaN]}],"x":-Infinity,"meta_info":{"lp":[-Infinity , 1.0e1],'
     )
     assert stamp(b'[{"x":NaN}]', judge).startswith(b'[{"x":NaN,')
+
+
+ODD = ["NaN", "Infinity", "-Infinity", '"NaN"', '"[ ]"', '"\\ud800"', '"\\\\ud8"', '[-Infinity , {"NaN":NaN}]', "1.0"]
+ODD_NAMES = ["a", "NaN", "[ ]", ',-Infinity":', "\N{GRINNING FACE}", "\\"]
+
+
+@given(st.lists(st.tuples(st.sampled_from(ODD_NAMES), st.sampled_from(ODD))), layouts)
+def test_what_only_python_reads_keeps_its_bytes_under_any_name_even_a_repeated_one(pairs, separators):
+    comma, colon = separators
+    data = "{ " + comma.join(json.dumps(name) + colon + value for name, value in pairs) + "}"
+    assert {name: bytes(value).decode() for name, value in members(data.encode()).items()} == dict(pairs)
+    values = [value for _, value in pairs]
+    assert list(cut(f"[ {comma.join(values)}]".encode())) == [("", value.encode()) for value in values]
+
+
+@pytest.mark.parametrize("value", [b"-NaN", b"1NaN", b"--Infinity", b"Infinity1", b'"\\NaN"', b"[" * 100_000])
+def test_a_word_in_a_wrong_place_is_still_no_json(value):
+    with pytest.raises(msgspec.DecodeError):
+        members(b'{"a":NaN,"b":%b}' % value)
+
+
+@pytest.mark.parametrize("odd", [b"-Infinity", b"NaN", b'"\\udc00"'])
+def test_one_such_value_among_many_logprobs_takes_no_more_memory(odd):
+    def peak_bytes(read, last):
+        data = b'{"meta_info":{"finish_reason":1,"lp":[%b[%b,7]]}}' % (b"[-0.25,1234]," * 50_000, last)
+        tracemalloc.start()
+        try:
+            assert data[:-2] in read(data)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    for read in (
+        lambda data: stamp(data, judge),
+        lambda data: StreamStamper(judge).feed(b"data: %b\n\n" % data),
+        lambda data: assemble(members(data)),
+    ):
+        assert peak_bytes(read, odd) < 2 * peak_bytes(read, b"-1.0")
 
 
 @given(st.text(alphabet='{}[]:, "aN\\1'))
