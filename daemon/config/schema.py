@@ -346,6 +346,13 @@ class Gateway(Section, frozen=True):
     stall_timeout_s: Annotated[
         Seconds, _doc("Seconds that the engine may take for a call that loads nothing, before it gets no requests.")
     ] = 25.0
+    prefix_cache: Annotated[
+        Literal["strict", "session"],
+        _doc("'strict' reuses no prefix that other weights have cached; 'session' lets a session keep its own."),
+    ] = "strict"
+    prefix_cache_age: Annotated[
+        int, msgspec.Meta(ge=1), _doc("With prefix_cache = 'session': how many versions old a cached prefix may be.")
+    ] = 8
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

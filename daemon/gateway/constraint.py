@@ -27,8 +27,10 @@ HEADERS: Final = {
     "X-Weight-Version-Max": "max_version",
     "X-Weight-Version-Any-Of": "any_of",
     "X-Weight-Version-Wait": "wait_s",
+    "X-Weight-Version-Min-Cache": "min_cache_version",
 }
 """Header to field. `Any-Of` is a list with commas."""
+_BOUNDS: Final = tuple(field for field in HEADERS.values() if field != "wait_s")
 _KNOWN: Final = frozenset(header.lower() for header in HEADERS)
 _SIMILAR: Final = re.compile(r"(x[-_])?((min|max|exact)[-_])?weights?[-_]?((min|max|exact)[-_])?version", re.IGNORECASE)
 
@@ -41,15 +43,17 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_version: Number | None = None
     any_of: Choices | None = None
     wait_s: Seconds | None = None
+    min_cache_version: Number | None = None
+    """The oldest version that a cached prefix may come from. No older version can answer either."""
 
     @property
     def is_empty(self) -> bool:
         """Whether any version will do."""
-        return all(each is None for each in (self.min_version, self.exact_version, self.max_version, self.any_of))
+        return all(getattr(self, name) is None for name in _BOUNDS)
 
     def first_from(self, version: int) -> int | None:
         """The least acceptable version that is at least `version`, or None when there is none."""
-        low = max(version, self.min_version or 0, self.exact_version or 0)
+        low = max(version, self.min_version or 0, self.exact_version or 0, self.min_cache_version or 0)
         high = min((limit for limit in (self.max_version, self.exact_version) if limit is not None), default=None)
         if self.any_of is not None:
             fitting = (each for each in self.any_of if each >= low and (high is None or each <= high))
@@ -61,7 +65,7 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.first_from(version) == version
 
     def __str__(self) -> str:
-        given = {name: getattr(self, name) for name in ("min_version", "exact_version", "max_version", "any_of")}
+        given = {name: getattr(self, name) for name in _BOUNDS}
         return ", ".join(
             f"{name} {list(value) if isinstance(value, tuple) else value}"
             for name, value in given.items()
@@ -97,7 +101,8 @@ def _of_body(body: msgspec.Raw | None) -> Constraint:
 def _check_spelling(name: str) -> None:
     """Refuse a header that looks like a constraint and would be ignored."""
     if _SIMILAR.match(name) and name.lower() not in _KNOWN:
-        meant = [header for header, field in HEADERS.items() if field.partition("_")[0] in name.lower()]
+        words = {header: "cache" if "cache" in field else field.partition("_")[0] for header, field in HEADERS.items()}
+        meant = [header for header, word in words.items() if word in name.lower()]
         choices = " or ".join(meant) or "X-Weight-Version-Exact or X-Weight-Version-Min"
         raise InvalidConstraintError(f"{name[:80]} is not a request header", remedy=f"use {choices}")
 

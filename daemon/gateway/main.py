@@ -28,6 +28,9 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
     """Build the settings from the [gateway] section. Raises ConfigError."""
     if not section.listen:
         raise ConfigError("the gateway needs an address: give --listen, or gateway.listen in config.toml")
+    keeps_prefixes = section.prefix_cache == "session"
+    if keeps_prefixes and section.engine == "openai":
+        raise ConfigError("--prefix-cache session needs vllm or sglang: use --prefix-cache strict")
     grouped = bool(section.group) or section.engine == "none"
     try:
         token = section.group_token_file.read_text().strip() if grouped else ""
@@ -59,6 +62,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         access=Access.of(section),
         wait_on_update_calls=section.update_calls == "wait",
         pause_timeout_s=section.pause_timeout_s,
+        prefix_cache_age=section.prefix_cache_age if keeps_prefixes else 0,
         engine_keys=_engine_keys(section.engine_key_file),
     )
 

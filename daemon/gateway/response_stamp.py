@@ -37,6 +37,8 @@ class Mark:
 
     start: int
     end: int
+    cache: int | None = None
+    """The oldest version that its cached prefix may come from."""
 
 
 Judge = Callable[[str | None], Mark]
@@ -141,7 +143,7 @@ def _fields(mark: Mark) -> Members:
         "weight_version": encode(str(mark.start)),
         "weight_version_start": encode(mark.start),
         "weight_version_end": encode(mark.end),
-    }
+    } | ({} if mark.cache is None else {"weight_version_cache": encode(mark.cache)})
 
 
 def _label(value: msgspec.Raw | None) -> str | None:

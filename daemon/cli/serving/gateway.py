@@ -70,6 +70,17 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     help="Drain conflicting requests (in_place) or all (quiesce) before an update.",
 )
 @click.option(
+    "--prefix-cache",
+    type=click.Choice(["strict", "session"]),
+    help="session: a session keeps its cached prefix across updates. Default: strict, which reuses none.",
+)
+@click.option(
+    "--prefix-cache-age",
+    type=int,
+    metavar="VERSIONS",
+    help="With --prefix-cache session: how many versions old a cached prefix may be. Default: 8.",
+)
+@click.option(
     "--drain",
     "drain_s",
     type=options.DURATION,

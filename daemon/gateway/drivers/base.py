@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
@@ -32,6 +33,12 @@ MAX_SAID: Final = 300
 MAX_SALT: Final = 128
 """The longest `cache_salt` that vLLM accepts."""
 NO_PLUGIN: Final = "the engine does not have the patchswarm plugin"
+RANK_HEADER: Final = "X-Data-Parallel-Rank"
+_MEDIA_FIELDS: Final = ("image_data", "video_data", "audio_data", "features", "content_parts")
+_MEDIA_PART: Final = re.compile(
+    rb'"(?:type"\s*:\s*"(?:input_)?(?:image|video|audio)|(?:(?:image|video|audio)_(?:url|embeds)|input_audio)"\s*:)'
+)
+"""Quotes inside a JSON string are escaped, so a prompt's text never matches. vLLM also takes parts without a type."""
 
 
 class EngineError(DaemonError):
@@ -98,6 +105,8 @@ class Load:
     """Name of the LoRA adapter that the version is; "" for the model's own weights."""
     idle: bool = False
     """Whether every request that went through the gateway has ended."""
+    keep_cache: bool = False
+    """Whether sessions will go on using the prefixes that are cached."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +119,7 @@ class Running:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The body fields and headers that make a request use an adapter."""
+    """The body fields and headers that make a request use an adapter or a rank."""
 
     fields: Members = field(default_factory=dict)
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -127,6 +136,8 @@ class Engine(Protocol):
     """Whether requests can stay in the engine during an update."""
     renamed: tuple[str, str] | None
     """The original and the current served model name, if a reload has changed it."""
+    ranks: int
+    """How many data-parallel ranks a request can choose from."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
@@ -139,6 +150,12 @@ class Engine(Protocol):
 
     async def flush(self) -> None:
         """Empty the prefix cache of an idle engine."""
+
+    async def reloads_with_cache(self) -> bool:
+        """Return whether the engine has room to reload weights while it keeps its KV cache."""
+
+    async def drop_embeddings(self) -> None:
+        """Empty a paused engine's cache of media embeddings, which no running request may be using."""
 
     async def load(self, load: Load, *, full: bool) -> None:
         """Load a whole version. `full` also aborts running requests and clears caches."""
@@ -188,6 +205,15 @@ class Engine(Protocol):
     def bypasses_cache_key(self, request: Members) -> bool:
         """Return whether a request fills a cache that the key from `prepare` does not separate."""
 
+    def has_media(self, request: Members) -> bool:
+        """Return whether a request has an image, a video or audio."""
+
+    def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
+        """Return the data-parallel rank that the client asks for: None for none, and -1 for what is no rank."""
+
+    def select_rank(self, path: str, rank: int) -> Selection:
+        """Return what to set so that this route uses a data-parallel rank."""
+
     def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
 
@@ -216,6 +242,13 @@ def member(request: Members, name: str) -> Any:
         raise InvalidRequestError(f"{name}: {error}") from None
 
 
+def rank_in(value: object) -> int | None:
+    """Return the rank in a header or a field: None for None, and -1 for what is no rank."""
+    if value is None:
+        return None
+    return int(str(value)) if re.fullmatch("[0-9]{1,9}", str(value)) else -1
+
+
 def checked_replies(results: object) -> list[Reply]:
     """Decode the workers' replies. Raises EngineAnswerError if there are none or one is a failure."""
     try:
@@ -239,6 +272,7 @@ class HttpEngine:
 
     name = "engine"
     renamed: tuple[str, str] | None = None
+    ranks = 1
     key_hint = "pass the engine's key with --engine-key-file or $PATCHSWARM_ENGINE_KEY"
 
     def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
@@ -263,6 +297,29 @@ class HttpEngine:
         """Return "": by default, the engine uses all of an adapter or refuses it."""
         del tensors
         return ""
+
+    async def reloads_with_cache(self) -> bool:
+        """Return True: by default, a reload needs none of the cache's memory."""
+        return True
+
+    async def drop_embeddings(self) -> None:
+        """Do nothing: by default, `bypasses_cache_key` has such a cache flushed."""
+
+    def has_media(self, request: Members) -> bool:
+        """Look in the native routes' fields, and in the parts of messages."""
+        if any(bytes(request.get(name, b"null")) != b"null" for name in _MEDIA_FIELDS):
+            return True
+        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
+
+    def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
+        """Read the header that vLLM and SGLang share."""
+        del request
+        return rank_in(headers.get(RANK_HEADER))
+
+    def select_rank(self, path: str, rank: int) -> Selection:
+        """Set that header."""
+        del path
+        return Selection(headers={RANK_HEADER: str(rank)})
 
     def bypasses_cache_key(self, request: Members) -> bool:
         """Return False: by default, an update clears the caches that have no key."""
@@ -435,7 +492,8 @@ class PluginEngine(HttpEngine, ABC):
 
     async def _probe(self) -> tuple[str, list[Reply]]:
         self._has_plugin, workers = None, []
-        if self._updates_model and (problem := refusal((await self._settings()).get)):
+        settings = await self._settings()
+        if self._updates_model and (problem := refusal(settings.get)):
             raise EngineError(problem, remedy="restart it without that option")
         if not (problem := await self._plugin_problem()):
             try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import uuid
 from collections.abc import Mapping
 from typing import Any, Final
@@ -17,6 +16,7 @@ from ..version_policy import Applied
 from .base import (
     NO_PLUGIN,
     PROBE_S,
+    RANK_HEADER,
     EngineAnswerError,
     EngineRefusedError,
     HttpEngine,
@@ -27,6 +27,7 @@ from .base import (
     cache_key,
     checked_replies,
     member,
+    rank_in,
 )
 from .limits import Work
 from .routes import SGLANG
@@ -37,8 +38,6 @@ _NATIVE_ROUTES: Final = frozenset({"/generate", "/encode", "/classify"})
 _READ_LORA_PATH: Final = _NATIVE_ROUTES | {"/v1/completions", "/v1/chat/completions", "/v1/embeddings", "/invocations"}
 _READ_MODEL: Final = frozenset({"/v1/messages", "/v1/score", "/v2/embed", "/v1/decisions", "/v1/systemone"})
 _VERTEX: Final = "/vertex_generate"
-_MEDIA_PART: Final = re.compile(rb'"type"\s*:\s*"(?:input_)?(?:image|video|audio)')
-"""Quotes inside a JSON string are escaped, so a prompt's text never matches."""
 
 
 class SglangEngine(PluginEngine):
@@ -89,7 +88,7 @@ class SglangEngine(PluginEngine):
         answer = await self.table("POST", "/update_weights_from_disk", body, timeout_s=Work.LOAD)
         if answer.get("success") is not True:
             raise EngineAnswerError(f"sglang did not load {load.path}: {answer.get('message', answer)}")
-        if load.idle or full:
+        if (load.idle and not load.keep_cache) or full:
             with contextlib.suppress(EngineRefusedError):  # requests that bypass the gateway are running
                 await self.flush()
 
@@ -108,7 +107,11 @@ class SglangEngine(PluginEngine):
         return str(arguments.get("model_path") or "")
 
     async def _settings(self) -> Mapping[str, Any]:
-        return await self.optional_table("GET", "/server_info")
+        """Also count the data-parallel ranks, each of which reports a state."""
+        settings = await self.optional_table("GET", "/server_info")
+        states = settings.get("internal_states")
+        self.ranks = len(states) if isinstance(states, list) else 1
+        return settings
 
     async def _ping(self, timeout_s: float) -> None:
         """GET /server_info asks every scheduler. /model_info asks none, and /health waits out a pause."""
@@ -189,9 +192,20 @@ class SglangEngine(PluginEngine):
 
     def bypasses_cache_key(self, request: Members) -> bool:
         """Detect media. SGLang caches their embeddings by content alone, until the next flush."""
-        if any(bytes(request.get(f"{kind}_data", b"null")) != b"null" for kind in ("image", "video", "audio")):
-            return True
-        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
+        return self.has_media(request)
+
+    def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
+        """Also read SGLang's override header, its field, and that field's earlier name."""
+        given = (
+            headers.get("X-Override-Routed-Dp-Rank"),
+            headers.get(RANK_HEADER),
+            *(member(request, name) for name in ("routed_dp_rank", "data_parallel_rank")),
+        )
+        return rank_in(next((each for each in given if each is not None), None))
+
+    def select_rank(self, path: str, rank: int) -> Selection:
+        """Set the field on /generate, which ignores the header."""
+        return Selection({"routed_dp_rank": encode(rank)}) if path == "/generate" else super().select_rank(path, rank)
 
     def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Follow SGLang's precedence: `model="base:adapter"` except on native routes, `lora_path`, the model's name."""

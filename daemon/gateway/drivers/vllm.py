@@ -44,6 +44,8 @@ class VllmEngine(PluginEngine):
     loads = True
     pauses = True
     routes = VLLM
+    _extensible: bool | None = None
+    """Whether the KV cache is the extensible one. None until that is needed, and again after each probe."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
@@ -55,6 +57,16 @@ class VllmEngine(PluginEngine):
     async def retract(self) -> None:
         """Pause and clear the caches, which preempts the running requests."""
         await self.pause(idle=False)
+
+    async def reloads_with_cache(self) -> bool:
+        """The extensible KV cache, the default on a GPU, takes all free memory and lends it only when it is empty."""
+        if self._extensible is None:
+            self._extensible = bool((await self._config("cache_config")).get("enable_extensible_kv_cache"))
+        return not self._extensible
+
+    async def drop_embeddings(self) -> None:
+        """POST /reset_encoder_cache. The processor's cache stays, because it does not depend on the weights."""
+        await self.call("POST", "/reset_encoder_cache", timeout_s=Work.STEP)
 
     async def abort_all(self) -> None:
         """POST /abort_requests."""
@@ -83,6 +95,8 @@ class VllmEngine(PluginEngine):
         else:
             await self._rpc("reload_weights", Work.LOAD, weights_path=load.path, is_checkpoint_format=True)
         await self.set_version(load.applied.version)
+        if load.keep_cache:
+            return
         # Prefixes are kept apart by cache_salt; this gives their memory back, or does not while requests hold it.
         query = "?reset_running_requests=true" if full else ""
         await self.call("POST", f"/reset_prefix_cache{query}", timeout_s=Work.STEP)
@@ -155,7 +169,7 @@ class VllmEngine(PluginEngine):
 
     async def _plugin_problem(self) -> str:
         """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
-        expected = await self._worker_count()
+        self._extensible, expected = None, await self._worker_count()
         workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
         if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
             return NO_PLUGIN
@@ -167,13 +181,15 @@ class VllmEngine(PluginEngine):
         return ""
 
     async def _worker_count(self) -> object:
-        """Count this server's workers. Raises EngineError if they are only a part of those that work in lockstep."""
+        """Count this server's workers and ranks. Raises EngineError if they are a part of those in lockstep."""
         world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
         replica = (await self.optional_table("GET", "/get_world_size?include_dp=false")).get("world_size")
-        if world == replica or not isinstance(replica, int):
+        if world == replica or not (isinstance(world, int) and isinstance(replica, int)):
+            self.ranks = 1
             return world
-        parallel = await self._parallel_config()
+        parallel = await self._config("parallel_config")
         if not (parallel.get("data_parallel_external_lb") or parallel.get("data_parallel_hybrid_lb")):
+            self.ranks = world // replica
             return world
         if parallel.get("is_moe_model") is not False:  # its ranks compute each other's tokens, and pause only together
             raise EngineError(
@@ -181,16 +197,17 @@ class VllmEngine(PluginEngine):
                 remedy="use one vLLM server and one gateway for all ranks: start the other nodes with --headless, "
                 "without --data-parallel-rank, --data-parallel-external-lb or --data-parallel-hybrid-lb",
             )
-        return replica * (parallel.get("data_parallel_size_local") or 1)
+        self.ranks = parallel.get("data_parallel_size_local") or 1
+        return replica * self.ranks
 
     async def _settings(self) -> Mapping[str, Any]:
         """Spare a single rank the call, whose first answer takes seconds. It has nowhere to move experts to."""
         world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
-        return {} if world == 1 else await self._parallel_config()
+        return {} if world == 1 else await self._config("parallel_config")
 
-    async def _parallel_config(self) -> dict[str, Any]:
+    async def _config(self, section: str) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
-        return (config.get("parallel_config") or {}) if isinstance(config, dict) else {}
+        return (config.get(section) or {}) if isinstance(config, dict) else {}
 
     async def _ping(self, timeout_s: float) -> None:
         """List the workers' methods. /health and /weight_info ask no worker."""

@@ -35,11 +35,12 @@ from ..errors import (
     WeightVersionNotReadyError,
 )
 from ..response_stamp import Mark, Members, StreamStamper, assemble, encode, members, stamp
+from ..sessions import RankPins, session_of
 from ..update.follower import Follower
 from ..update.updater import Updater
 from ..version_policy import Applied, has_passed, patience_s
 from .request import HOP_HEADERS, ProxiedRequest
-from .request_body import find_constraint, form_model, is_upload, parse_body
+from .request_body import find_constraint, foreign_prefix, form_model, is_upload, parse_body
 from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
 
 _log: Final = structlog.get_logger(__name__)
@@ -102,6 +103,7 @@ class Proxy:
         self._gate = gate
         self._serving, self._attempts, self._monitor = mover.serving, mover.attempts, mover.monitor
         self._followers = followers
+        self._prefixes, self._pins = mover.switch.prefixes, RankPins()
         self._spawn = spawn
         self._patience_s = patience_s
         self._read_timeout_s = read_timeout_s
@@ -183,9 +185,8 @@ class Proxy:
         try:
             if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
                 changes = changes | _longer_ids(body | changes, path, chosen)
-            self._rewrite(exchange, body, changes, kind)
+            self._rewrite(exchange, body, changes, kind, mixed=len(named) > 1)
             admitted(exchange)
-            self._gate.unsalted |= len(named) > 1  # admitted under one stream, it must end before any is updated
             return await self._forward(exchange)
         except asyncio.CancelledError:
             exchange.broken = True
@@ -198,6 +199,7 @@ class Proxy:
             exchange.broken = True
             raise
         finally:
+            exchange.counts.close()
             if not exchange.broken or exchange.sent is None:
                 self._gate.leave(exchange.admission)
             else:
@@ -234,14 +236,23 @@ class Proxy:
         except (aiohttp.ClientError, TimeoutError) as error:
             raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
 
-    def _rewrite(self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None) -> None:
-        """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights."""
+    def _rewrite(
+        self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None, *, mixed: bool
+    ) -> None:
+        """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights.
+
+        A batch of `mixed` adapters is admitted under one stream. It must end before any is updated, and has no session.
+        """
+        self._gate.unsalted |= mixed
         weights = self._gate.all_applied()
+        if exchange.start is not None:
+            exchange.cache_version = exchange.start.version
         if body is not None:
             constrained = body.pop("weight_version", None) is not None
             body |= changes
             if kind is Kind.SALTED:
                 path = exchange.request.path.rstrip("/")
+                weights = self._follow_session(exchange, body, path, mixed=mixed) or weights
                 exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
                 exchange.body = assemble(exchange.sent)
                 # /invocations also serves embeddings, which take no cache key.
@@ -254,6 +265,28 @@ class Proxy:
                 exchange.body = assemble(body)
         if kind is not Kind.PASSIVE:
             self._gate.unsalted = True
+
+    def _follow_session(self, exchange: ProxiedRequest, body: Members, path: str, *, mixed: bool) -> list[Applied]:
+        """Send a request to its session's rank. Return the weights at which the session began, or []."""
+        assert exchange.admission is not None
+        headers, engine = exchange.request.headers, self._engine
+        session, is_foreign = session_of(headers), bool(foreign_prefix(body))
+        ranks = getattr(engine, "ranks", 1)  # a driver that was written for a release has none
+        if ranks > 1 and not is_foreign:  # whoever pairs two engines also chooses their ranks
+            chosen = engine.chosen_rank(body, headers)
+            if session if chosen is None else chosen in range(ranks):
+                rank = exchange.counts.enter_context(self._pins.running(session, ranks, chosen))
+                if chosen is None:
+                    selection = engine.select_rank(path, rank)
+                    body |= selection.fields
+                    exchange.added_headers = {**exchange.added_headers, **selection.headers}
+        if self._prefixes.max_age and engine.has_media(body):
+            exchange.counts.enter_context(self._prefixes.using_media())
+        if began := {} if mixed else self._prefixes.weights(exchange.admission, session, body):
+            exchange.cache_version = began[exchange.stream].version
+        if is_foreign:
+            exchange.cache_version = 0
+        return list(began.values())
 
     def _follower(self, named: set[str], constraint: Constraint) -> Follower | None:
         """Return the follower of the adapter that a request names, or of the base model."""
@@ -357,9 +390,10 @@ class Proxy:
             if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE}:
                 raise TooManyRequestsError("the gateway has too many open files to reach the engine") from None
             self._monitor.mistrust(f"a connection to it failed ({type(error).__name__})")
-            return await exchange.refuse(
-                EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")
-            )
+            failure = EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")
+            if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
+                raise failure from None  # it never ran
+            return await exchange.refuse(failure)
 
     async def _answer(self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
         kind = upstream.headers.get("Content-Type", "").partition(";")[0].strip().lower()
@@ -416,16 +450,16 @@ class Proxy:
 
     def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
         """The mark for an answer that ends now. Raises WeightVersionMismatchError when the engine says otherwise."""
-        start = exchange.start
+        start, cache = exchange.start, exchange.cache_version
         assert start is not None
         now = self._gate.applied(exchange.stream) or start
         follower = self._followers.get("")
         if label is None or follower is None or follower.target.stream != exchange.stream:
-            return Mark(start.version, now.version)  # the engine's label is that of the model's own weights
+            return Mark(start.version, now.version, cache)  # the engine's label is that of the model's own weights
         if label == str(start.version):
-            return Mark(start.version, start.version)
+            return Mark(start.version, start.version, cache)
         if label.isdecimal() and min(start.version, now.version) <= int(label) <= max(start.version, now.version):
-            return Mark(start.version, int(label))
+            return Mark(start.version, int(label), cache)
         why = f"the engine labelled a response with version {label[:40]!r}, expected {now.version}"
         self._monitor.mistrust(why)
         raise WeightVersionMismatchError(why)
@@ -438,6 +472,7 @@ class Proxy:
         if exchange.start is not None:
             start = str(exchange.start.version)
             headers["X-Weight-Version"] = headers["X-Weight-Version-Start"] = start
+            headers["X-Weight-Version-Cache"] = str(exchange.cache_version)
             if ended:
                 now = self._gate.applied(exchange.stream) or exchange.start
                 headers["X-Weight-Version-End"] = str(now.version)

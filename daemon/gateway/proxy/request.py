@@ -14,7 +14,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from ..admission import Admission
-from ..errors import EngineTimeoutError, GatewayError
+from ..errors import EngineFailedError, EngineTimeoutError, EngineUnavailableError, GatewayError
 from ..response_stamp import Members
 from ..version_policy import Applied
 
@@ -48,6 +48,10 @@ class ProxiedRequest:
         """The JSON object that the engine gets, on versioned routes."""
         self.added_headers: Mapping[str, str] = {}
         self.admission: Admission | None = None
+        self.cache_version: int | None = None
+        """The oldest version that its cached prefix may come from, once it is admitted under known weights."""
+        self.counts = contextlib.ExitStack()
+        """Takes it off the counts of running requests when it ends."""
         self.response: web.StreamResponse | None = None
         """The answer, once its head has gone out."""
         self.renamed: tuple[str, str] | None = None
@@ -136,6 +140,8 @@ class ProxiedRequest:
         self.broken = True
         response = self.response
         if response is None:
+            if isinstance(error, EngineUnavailableError):
+                raise EngineFailedError(error.args[0], remedy=error.remedy)
             raise error
         if response.content_type == "text/event-stream":
             # Anthropic's clients ignore events without a name.

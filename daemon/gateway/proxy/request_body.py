@@ -58,9 +58,22 @@ def find_constraint(request: web.Request, body: Members) -> Constraint:
     if not constraint.is_empty:
         # These keep state in the engine after the response, where an update cannot wait for it.
         for name in ("background", "session_params"):
-            if name in body and bytes(body[name]) not in {b"false", b"null"}:
+            if _is_set(body, name):
                 raise InvalidConstraintError(f"a version constraint cannot be combined with {name}")
+    if constraint.min_cache_version is not None and (name := foreign_prefix(body)):
+        raise InvalidConstraintError(f"min_cache_version cannot be combined with {name}")
     return constraint
+
+
+def foreign_prefix(body: Members) -> str:
+    """Return the field that gives a request a prefix of unknown version, from an engine's session or another engine."""
+    return next(
+        (name for name in ("session_params", "bootstrap_room", "kv_transfer_params") if _is_set(body, name)), ""
+    )
+
+
+def _is_set(body: Members, name: str) -> bool:
+    return name in body and bytes(body[name]) not in {b"false", b"null"}
 
 
 def _misplaced(where: str) -> InvalidConstraintError:

@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from ..drivers.base import Condition, EngineError
+from ..drivers.base import Condition, EngineError, EngineRefusedError
 from .context import UpdateContext
 from .state_machine import Event, State
 
@@ -61,7 +61,7 @@ class PauseControl:
                 await self._engine.resume()
                 self._freeze = None
 
-    async def pause(self, *, idle: bool, keep_cache: bool) -> None:
+    async def pause(self, *, idle: bool, keep_cache: bool, drop_embeddings: bool = False) -> None:
         """Pause the engine for an update, after any flush that is due. On failure it keeps serving its weights."""
         try:
             if self._gate.unsalted:
@@ -69,6 +69,8 @@ class PauseControl:
                 self._gate.unsalted = False
             self._owes_resume = True
             await self._engine.pause(idle=idle, keep_cache=keep_cache)
+            if drop_embeddings:
+                await self._drop_embeddings()
         except EngineError:
             self._machine.take(Event.FAILED)
             self._owes_resume = True
@@ -77,6 +79,13 @@ class PauseControl:
             raise
         self._owes_resume = False
         self._machine.take(Event.PAUSED)
+
+    async def _drop_embeddings(self) -> None:
+        try:
+            await self._engine.drop_embeddings()
+        except EngineRefusedError as error:
+            _log.warning("clearing all of the engine's caches", reason=str(error))
+            await self._engine.pause(idle=False)
 
     async def resume(self) -> None:
         """End an update's pause, or restore the trainer's freeze."""

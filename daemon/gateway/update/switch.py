@@ -35,6 +35,7 @@ from .follower import Follower, Target
 from .group_lease import DAEMON_DOWN
 from .loader import Plan, VersionRefusedError
 from .pause import PauseControl
+from .prefix_cache import PrefixCache
 from .serving import ServingState, identity
 from .state_machine import Event
 
@@ -85,6 +86,7 @@ class VersionSwitch:
         self.awaits_files = False
         """Whether an update waits for such files. The engine is left alone meanwhile."""
         self.drain_s = drain_s
+        self.prefixes = PrefixCache(context.gate, lambda: serving.followers)
         self._rebuilt_s = 0.0
         self._quiesce = quiesce
         self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group
@@ -144,6 +146,7 @@ class VersionSwitch:
                 await self._monitor.check_condition()  # after staging, which can take minutes
                 if plan is None:
                     return False
+                may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
                 drain = self._drain(target)
                 if self._pauses.frozen and self._gate.must_drain(version.stream, load.applied.order, drain):
@@ -153,16 +156,21 @@ class VersionSwitch:
                     while context.limits.overdue:  # noqa: ASYNC110 -- a load would hide the stall until its own limit
                         await asyncio.sleep(context.watch_s)
                     drained_s = time.monotonic()
-                    load = replace(load, idle=self._gate.active == 0)
+                    uses_embeddings = self.prefixes.media_requests and not plan.keep_cache
+                    keep = may_keep and not (self._gate.unsalted or uses_embeddings)
+                    load = replace(load, idle=self._gate.active == 0, keep_cache=keep)
                     idle = drain is Drain.ALL or self._gate.unsalted
                     if drained_s - prepared_s > _LONG_DRAIN_S:
                         await self._check_before_pause()
-                    await self._pauses.pause(idle=idle, keep_cache=plan.keep_cache)
+                    await self._pauses.pause(
+                        idle=idle, keep_cache=keep or plan.keep_cache, drop_embeddings=keep and not plan.keep_cache
+                    )
                     plan, loads, lease, later = await self._load(follower, version, load, plan, lease, holds)
                     reloaded = self._group.path_of(lease) if lease and plan.method != "delta" else None
-                    self._serving.loaded(
-                        follower, version, reloaded or self._serving.path(version.stream), doubts | later
-                    )
+                    with self.prefixes.carried(version.stream, kept=keep and loads == 1):
+                        self._serving.loaded(
+                            follower, version, reloaded or self._serving.path(version.stream), doubts | later
+                        )
                     await self._resume(version)
                     self._serving.settle()
                 report = UpdateReport(
@@ -197,6 +205,13 @@ class VersionSwitch:
             **({"relative": True} if report.relative else {}),
             **({"files_reason": report.files_reason} if report.files_reason else {}),
         )
+
+    async def _may_keep_cache(self, load: Load, plan: Plan) -> bool:
+        """Return whether sessions can keep their cached prefixes through this update, if no request prevents it."""
+        if not self.prefixes.may_carry(load.before, load.applied):
+            return False
+        reloads = plan.method == "full" or plan.reload or plan.check
+        return not reloads or await self._context.engine.reloads_with_cache()
 
     def _drain(self, target: Target) -> Drain:
         if self._gate.unsalted:
@@ -257,6 +272,9 @@ class VersionSwitch:
                 if lease is not None:
                     with contextlib.suppress(*DAEMON_DOWN):
                         lease.check()
+                if attempt > 1 and load.keep_cache:  # the load may have needed the cache's memory
+                    load = replace(load, keep_cache=False)
+                    await self._context.engine.pause(idle=False)
                 if plan.method != "delta":
                     await self._loader.reload(load, reset=full)
                 elif attempt == 1:
