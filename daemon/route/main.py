@@ -48,7 +48,7 @@ class _Syncer:
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
         self._caller = Caller(stream, selector.me)
-        self._caller.controllers = client._controllers  # noqa: SLF001
+        self._caller.daemon = client
         ca_file, tls = (config.ca_file, config.tls_cert is not None) if config else (None, False)
         self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls, caller=self._caller)
 
