@@ -5,20 +5,26 @@
 
 import atexit
 import contextlib
+import ctypes
 import gc
-import importlib
+import importlib.util
 import io
 import os
 import pickle
 import resource
 import runpy
+import signal
 import socket
+import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "rich.console", "uvloop"]
 MESSAGE_BYTES = 1 << 20
+CLONE_NEWNET = 0x40000000
+PR_SET_PDEATHSIG = 1
 
 
 def serve(control):
@@ -30,9 +36,12 @@ def serve(control):
         read_end, write_end = os.pipe()
         # The process in between ends at once, so that the requester adopts the command and can wait for it.
         if (between := os.fork()) == 0:
+            between = os.getpid()
             if (pid := os.fork()) == 0:
                 os.close(read_end)
                 os.close(write_end)
+                while os.getppid() == between:  # its end must not count as the parent's
+                    time.sleep(0.001)
                 return pickle.loads(message), descriptors
             os.write(write_end, b"%d" % pid)
             os._exit(0)
@@ -56,12 +65,68 @@ def inherit(request, descriptors):
     os.sched_setaffinity(0, request["cpus"])
     for kind, limits in request["limits"].items():
         resource.setrlimit(kind, limits)
+    if "lab_host" in request:
+        enter_lab_host(*request["lab_host"])
     os.environ.clear()
     os.environ.update(request["environment"])
     time.tzset()
     tempfile.tempdir = None
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()  # Python's own generator and OpenSSL's notice a fork themselves
+
+
+def enter_lab_host(nice, network):
+    """Do what the lab has `nice`, `nsenter` and `setpriv` do."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with contextlib.suppress(PermissionError):
+        os.nice(nice)
+    with Path(network).open("rb") as namespace:
+        if libc.setns(namespace.fileno(), CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), f"cannot enter {network}")
+    libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+
+
+def split_off_keepers(request):
+    """Give `serve` a server of its own, because it can only adopt a descendant.
+
+    Returns `request` in `serve`, and the keeper's request in each keeper that this server forks.
+    """
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if os.fork():
+        theirs.close()
+        spec = importlib.util.spec_from_file_location("forking", Path(__file__).with_name("forking.py"))
+        forking = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(forking)
+        subprocess.Popen, forking.KeeperPopen.control = forking.KeeperPopen, ours
+        return request
+    ours.close()
+    os.setsid()
+    Path("/proc/self/comm").write_text("fork-server")  # support.serving tells the processes apart by these names
+    with Path(os.devnull).open("r+b") as nothing:
+        for number in range(3):
+            os.dup2(nothing.fileno(), number)
+    with theirs:
+        request, descriptors = serve(theirs)
+    os.setsid()
+    Path("/proc/self/comm").write_text("daemon")
+    inherit(request, descriptors)
+    os.execv = become_daemon
+    return request
+
+
+def become_daemon(_program, line):
+    """Stand in for `execv` in the keeper's child, whose modules are loaded already."""
+    os.close(signal.set_wakeup_fd(-1))
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_IGN)
+    sys.argv, code = line[3:], 0
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as end:
+        code = end.code or 0
+    leave([code])
 
 
 def reopened(stream, mode):
@@ -98,9 +163,11 @@ def main():
     with socket.socket(fileno=os.dup(0)) as control:
         request, descriptors = serve(control)
     inherit(request, descriptors)
+    if request["argv"][1:2] == ["serve"]:
+        request = split_off_keepers(request)
     sys.argv = request["argv"]
     try:
-        if request["is_module"]:
+        if request.get("is_module"):
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         else:
             runpy.run_path(sys.argv[0], run_name="__main__")

@@ -5,7 +5,8 @@ its own pid, environment, working directory, streams, limits and random numbers.
 three ways: the daemon's modules are loaded already, /proc shows the server's command line and environment, and it
 shares the server's seed for `hash()`. A test to which that matters is marked `real_start`.
 
-Any other command line starts for real, such as one that goes through a shell, `nsenter` or `setpriv`.
+Commands on a host of the WAN lab are forked too, and so is the daemon that a forked `serve` starts. Any other command
+line starts for real, such as one that goes through a shell.
 """
 
 import ctypes
@@ -19,18 +20,18 @@ import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager
 from pathlib import Path
 
-from local_fleet import COMMAND
-
+COMMAND = str(Path(sys.executable).with_name("patchswarm"))
 SERVER = Path(__file__).with_name("fork_server.py")
+LAB_MEMBER = str(Path(__file__).parents[2] / "scripts/lib/wanlab/member.py")
+DAEMON = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon"]
 READ_AT_START = re.compile(r"PYTHON|NUMBA_|LANG|LC_|LD_|MALLOC_|OMP_|OPENBLAS_|SSL_|XDG_CACHE_HOME")
 """Variables that the interpreter or a library reads while it loads, which is too early for a forked process."""
 
 LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
-UNSUPPORTED = ("executable", "preexec_fn", "pass_fds", "shell", "start_new_session", "gid", "gids", "uid")
-PR_SET_CHILD_SUBREAPER = 36
+UNSUPPORTED = ("executable", "preexec_fn", "pass_fds", "shell", "gid", "gids", "uid")
+PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 36, 37
 
 RealPopen = subprocess.Popen
 
@@ -59,9 +60,7 @@ class Server:
     def fork(self, request, descriptors):
         """Return the pid of a new child of this process."""
         try:
-            with _adopting_orphans():
-                socket.send_fds(self._control, [pickle.dumps(request)], descriptors)
-                return int(self._control.recv(32))
+            return _ask(self._control, request, descriptors)
         except (ConnectionError, ValueError):
             self._log.seek(0)
             raise RuntimeError(f"the fork server ended:\n{self._log.read().decode()}") from None
@@ -73,14 +72,16 @@ class Server:
         self._log.close()
 
 
-@contextmanager
-def _adopting_orphans():
-    prctl = ctypes.CDLL(None).prctl
+def _ask(control, request, descriptors):
+    """Have a server that descends from this process fork a command, and adopt it."""
+    prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
+    prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
     prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:
-        yield
+        socket.send_fds(control, [pickle.dumps(request)], descriptors)
+        return int(control.recv(32))
     finally:
-        prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        prctl(PR_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
 
 
 _ENVIRONMENT = dict(os.environ)
@@ -110,16 +111,21 @@ def close_servers():
 
 
 def _parse(line):
-    """Return the added variables, `sys.argv` and whether that names a module; or None if this is not `patchswarm`."""
-    match [os.fsdecode(word) for word in line]:
-        case [program, *_] as argv if program == str(COMMAND):
-            return {}, argv, False
+    """Return the added variables and the request's own fields, or None if this is not `patchswarm`."""
+    match line:
+        case [program, *_] if program == COMMAND:
+            return {}, {"argv": line}
+        case [sys.executable, "-P", program, *rest] if program == LAB_MEMBER:
+            return {}, {"argv": [program, *rest]}
+        case ["nice", "-n", nice, "nsenter", network, "setpriv", "--pdeathsig", "KILL", "--", *rest]:
+            inner = _parse(rest)
+            return inner and (inner[0], inner[1] | {"lab_host": (int(nice), network.removeprefix("--net="))})
         case [sys.executable, "-P", "-m", "patchswarm.daemon" as module, *rest]:
-            return {}, [module, *rest], True
+            return {}, {"argv": [module, *rest], "is_module": True}
         case ["env", path, sys.executable, "-P", "-m", "patchswarm.daemon" as module, *rest] if path.startswith(
             "PYTHONPATH="
         ):
-            return {"PYTHONPATH": path.removeprefix("PYTHONPATH=")}, [module, *rest], True
+            return {"PYTHONPATH": path.removeprefix("PYTHONPATH=")}, {"argv": [module, *rest], "is_module": True}
     return None
 
 
@@ -130,25 +136,27 @@ def _umask():
 class Popen(RealPopen):
     """`subprocess.Popen`, except that it forks the command lines which a fork server can run."""
 
+    parse = staticmethod(_parse)
+    fork = staticmethod(_fork)
+
     def _execute_child(self, *arguments):
         call = inspect.signature(super()._execute_child).bind(*arguments).arguments
         environment = {
             os.fsdecode(name): os.fsdecode(value)
             for name, value in (os.environ if call["env"] is None else call["env"]).items()
         }
-        command = isinstance(call["args"], list | tuple) and _parse(call["args"])
+        command = isinstance(call["args"], list | tuple) and self.parse([os.fsdecode(word) for word in call["args"]])
         if (
             not command
             or any(call[name] is not None and call[name] is not False and call[name] != () for name in UNSUPPORTED)
             or call["process_group"] != -1
+            or call["start_new_session"] != command[1].get("is_keeper", False)
             or _start_up_state(environment) != _STATE
         ):
             super()._execute_child(*arguments)
             return
-        variables, argv, is_module = command
-        request = {
-            "argv": argv,
-            "is_module": is_module,
+        variables, request = command
+        request |= {
             "environment": environment | variables,
             "cwd": Path(call["cwd"] or ".").resolve(strict=True),
             "umask": _umask() if call["umask"] < 0 else call["umask"],
@@ -156,8 +164,22 @@ class Popen(RealPopen):
             "limits": {kind: resource.getrlimit(kind) for kind in LIMITS},
         }
         streams = [call[name] for name in ("p2cread", "c2pwrite", "errwrite")]
-        self.pid = _fork(variables, request, [number if fd == -1 else fd for number, fd in enumerate(streams)])
+        self.pid = self.fork(variables, request, [number if fd == -1 else fd for number, fd in enumerate(streams)])
         self._child_created = True
         self._close_pipe_fds(
             *(call[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite"))
         )
+
+
+class KeeperPopen(Popen):
+    """The `Popen` of a forked `serve`. It forks the keeper of the daemon from the server behind `control`."""
+
+    control = None
+
+    def parse(self, line):
+        if line[1:3] == ["-I", "-S"] and line[5 : 5 + len(DAEMON)] == DAEMON:
+            return {}, {"argv": line[3:], "is_keeper": True}
+        return None
+
+    def fork(self, _variables, request, descriptors):
+        return _ask(self.control, request, descriptors)

@@ -12,12 +12,13 @@ from local_fleet import COMMAND, free_port
 
 
 def parents():
-    """Return the parent of each live process."""
+    """Return the parent of each live process, except the fork server of a `serve`."""
     found = {}
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError):
-            state, parent = (entry / "stat").read_bytes().rpartition(b")")[2].split()[:2]
-            if state != b"Z":
+            name, _, rest = (entry / "stat").read_bytes().rpartition(b")")
+            state, parent = rest.split()[:2]
+            if state != b"Z" and not name.endswith(b"(fork-server"):
                 found[int(entry.name)] = int(parent)
     return found
 
@@ -34,7 +35,10 @@ def alive(pids):
 
 
 def command_of(pid):
+    """Return a process's arguments. A forked daemon and its keeper have only their name."""
     with contextlib.suppress(OSError):
+        if Path(f"/proc/{pid}/comm").read_text() == "daemon\n":
+            return ["daemon"]
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
     return []
 

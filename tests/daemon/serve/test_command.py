@@ -62,6 +62,7 @@ def beside(head, root, common):
     return lambda *more: Serve(root, [*common, "--socket", head.config.local.socket, *more], environment)
 
 
+@pytest.mark.real_start
 async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, common):
     repository, commit = root / "hub/models--lab--model", "a" * 40
     for folder in ("refs", "snapshots"):
