@@ -147,7 +147,7 @@ def test_router(run, monkeypatch):
 
 @needs_haproxy
 def test_soak(run):
-    found = run("benchmarks.soak", "--streams 4 --seconds 10 --hosts 3 --preempt-every 5")
+    found = run("benchmarks.soak.__main__", "--streams 4 --seconds 10 --hosts 3 --preempt-every 5")
     assert values(found)["wrong labels"] == 0
 
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import itertools
 import os
 import random
-import re
 import signal
 import statistics
-import sys
-import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable
@@ -22,38 +18,34 @@ from typing import Any
 
 import aiohttp
 import numpy as np
-from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port, termination_as_exit
-from safetensors.numpy import save_file
-from targets import Target, close
+from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port
+from targets import Target
 
-from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
+from ..gateway import cpu_of
+from .clients import ask
+from .engine import SoakEngine
+from .judge import judge
+from .process import NOTICE_S, children
+from .weights import STREAM, write_checkpoint
 
-from .gateway import cpu_of
-from .soak_engine import SoakEngine, fingerprint
-
-STREAM = "soak"
 RATE = 2.0
 """Tokens per second of each stream."""
 TOKENS = (4, 24)
 """The shortest and the longest generation. Both fit into the gateway's default grace period."""
-NOTICE_S = 30.0
-"""How long a preempted host lives after SIGTERM."""
 START_S = 180.0
 RAMP_S = 5.0
 GROWTH_PERCENT = 5.0
-_TOKEN = re.compile(rb'"text": ?"w(-?\d+)"')
-_LABEL = re.compile(rb'"weight_version_start": ?(\d+), ?"weight_version_end": ?(\d+)')
 
 
 @dataclass(frozen=True)
 class Load:
     """The size of a run. Two hosts stay throughout, and the others are preempted in turn."""
 
-    streams: int
-    seconds: float
-    hosts: int
-    publish_s: float
-    preempt_s: float
+    streams: int = 1000
+    seconds: float = 200.0
+    hosts: int = 4
+    publish_s: float = 2.0
+    preempt_s: float = 15.0
 
 
 @dataclass
@@ -68,26 +60,6 @@ class Tally:
         self.outcomes[outcome] += 1
         if outcome in {"lost", "wrong"}:
             self.faults[f"{outcome}: {detail}"] += 1
-
-
-def judge(status: int, body: bytes, tokens: int, constraint: dict[str, int]) -> str:
-    """Return the outcome of one request.
-
-    "exact": the label names the weights of the first and the last token. "covering": it also names a version that was
-    served while the request ran, but made none of its tokens. "superseded": its `max_version` was refused as too old.
-    """
-    if status == 409 and "max_version" in constraint and b"superseded" in body:
-        return "superseded"
-    weights = [int(each) for each in _TOKEN.findall(body)]
-    if status != 200 or len(weights) != tokens or not body.endswith(b"data: [DONE]\n\n"):
-        return "lost"
-    if not (label := _LABEL.search(body)):
-        return "wrong"
-    start, end = int(label[1]), int(label[2])
-    order = [constraint.get("min_version", 0), start, *weights, end, constraint.get("max_version", end)]
-    if order != sorted(order):
-        return "wrong"
-    return "exact" if (start, end) == (weights[0], weights[-1]) else "covering"
 
 
 @contextlib.asynccontextmanager
@@ -128,8 +100,6 @@ class Soak:
         self.memory: dict[str, list[int]] = defaultdict(list)
         self.cpu_s: dict[str, float] = {}
         self.generating: list[int] = []
-        self._published: dict[bytes, int] = {}
-        self._weights = np.random.default_rng(0).random(1 << 18, np.float32)
         self._names = (f"host{number}" for number in itertools.count())
         self._until_s = 0.0
 
@@ -159,11 +129,7 @@ class Soak:
 
     def publish(self) -> None:
         """Publish a step that changes 0.5% of the weights."""
-        self._weights[np.random.default_rng(self.latest).integers(0, self._weights.size, 1300)] += 1
-        folder = self.fleet.root / "checkpoint"
-        folder.mkdir(exist_ok=True)
-        save_file({"w": self._weights}, folder / "model.safetensors")
-        self._published[fingerprint(folder)] = self.latest + 1
+        folder = write_checkpoint(self.fleet.root, self.latest + 1)
         self.latest = self.fleet.head.client.publish(folder, stream=STREAM, version=self.latest + 1).version
 
     async def keep_publishing(self) -> None:
@@ -180,14 +146,10 @@ class Soak:
             constraint = {"min_version": self.latest} if kind < 0.1 else {}
             if kind > 0.99:
                 constraint, tokens = {"max_version": self.latest + 1}, 2 * TOKENS[0]
-            body = {"prompt": "x", "stream": True, "max_tokens": tokens, "weight_version": constraint}
-            try:
-                async with self.session.post(f"{self.url}/v1/completions", json=body) as response:
-                    status, answer = response.status, await response.read()
-            except (aiohttp.ClientError, TimeoutError) as error:
-                status, answer = 0, repr(error).encode()
-            outcome = judge(status, answer, tokens, constraint)
-            self.tally.add(outcome, f"status {status}, {answer.rpartition(b'data: {')[2][:300]!r}")
+            exchange = await ask(self.session, self.url, tokens, constraint)
+            outcome = judge(exchange)
+            outcome = "lost" if outcome in {"aborted", "hung"} else outcome
+            self.tally.add(outcome, f"status {exchange.status}, {exchange.body.rpartition(b'data: {')[2][:300]!r}")
             if outcome == "lost":
                 await asyncio.sleep(1)
 
@@ -198,7 +160,7 @@ class Soak:
         node.address = "" if dials_out else node.address
         await asyncio.to_thread(lambda: node.join(self.fleet.head.invite()))
         await asyncio.to_thread(node.start)
-        engine, stack = SoakEngine(RATE, self._published), contextlib.AsyncExitStack()
+        engine, stack = SoakEngine(RATE, self.fleet.root, name), contextlib.AsyncExitStack()
         server = await asyncio.get_running_loop().create_server(engine.connection, "127.0.0.1", 0, backlog=4096)
         stack.callback(server.close)
         stack.callback(asyncio.create_task(engine.run()).cancel)
@@ -237,7 +199,7 @@ class Soak:
 
     async def keep_sampling(self, route: int) -> None:
         """Record the memory of the processes that stay, and how many streams the engines run."""
-        processes = {"head's daemon": [self.fleet.head.pid], "route": [route], "HAProxy": _children(route)}
+        processes = {"head's daemon": [self.fleet.head.pid], "route": [route], "HAProxy": children(route)}
         for host in self.hosts[:2]:
             kind = "dial-out" if host.dials_out else "direct"
             processes |= {f"{kind} host's daemon": [host.node.pid], f"{kind} host's gateway": [host.gateway.pid]}
@@ -259,14 +221,6 @@ async def _until(condition: Callable[[], bool], failure: str) -> None:
         if time.monotonic() > deadline_s:
             raise CommandError(f"{failure} within {START_S:g} s; run again with --keep to see the logs")
         await asyncio.sleep(0.1)
-
-
-def _children(pid: int) -> list[int]:
-    found: list[int] = []
-    for file in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
-            found += map(int, file.read_text().split())
-    return found
 
 
 def _resident_bytes(pid: int) -> int:
@@ -311,40 +265,9 @@ def report(soak: Soak) -> tuple[dict[str, Any], list[Target]]:
 
 async def bench(load: Load, root: Path) -> Soak:
     """Run with the nodes' homes and logs in `root`."""
-    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(total=START_S)
+    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout()
     async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
         with LocalFleet(root) as fleet:
             soak = Soak(load, fleet, session)
             await soak.run()
     return soak
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_soak", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
-    parser.add_argument("--streams", type=int, default=1000, help="concurrent streams (default: 1000)")
-    parser.add_argument("--seconds", type=float, default=200.0, help="how long requests are sent (default: 200)")
-    parser.add_argument("--hosts", type=int, default=4, help="rollout hosts; every other one dials out (default: 4)")
-    parser.add_argument("--publish-every", type=float, default=2.0, metavar="S", help="seconds (default: 2)")
-    parser.add_argument("--preempt-every", type=float, default=15.0, metavar="S", help="seconds (default: 15)")
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the homes and logs in DIR, which must not exist")
-    options = parser.parse_args()
-    load = Load(options.streams, options.seconds, options.hosts, options.publish_every, options.preempt_every)
-    if load.streams < 1 or load.hosts < 3 or load.seconds < 10 or not (load.publish_s > 0 and load.preempt_s > 0):
-        parser.error("give at least 1 stream, 3 hosts and 10 seconds, and intervals above 0")
-    if options.keep and options.keep.exists():
-        parser.error(f"--keep {options.keep} exists")
-    print(
-        f"{load.streams} streams of {RATE:g} tokens/s, {load.seconds:g} s, {load.hosts} hosts, {os.cpu_count()} cores"
-    )
-    raise_open_file_limit()
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
-        root = (options.keep or Path(scratch)).absolute()
-        root.mkdir(exist_ok=True, parents=True)
-        # Not uvloop: it accepts one connection per turn of the loop, so the engines would lag whenever a turn is long.
-        soak = asyncio.run(bench(load, root))
-    return close(*report(soak), options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
