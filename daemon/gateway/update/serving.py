@@ -34,6 +34,8 @@ class ServingState:
         self.followers: Sequence[Follower] = ()
         self.engine_failure = "the engine has not been checked yet"
         """Why the engine does not answer, or ""."""
+        self.unhealthy = ""
+        """Why an engine that answers cannot generate, or "". Updates go on meanwhile."""
         self.lost = ""
         """Why the model's weights are unknown until the next load, or ""."""
         self.suspended = False
@@ -130,6 +132,12 @@ class ServingState:
         self.engine_failure = why
         self.settle()
 
+    def set_unhealthy(self, why: str) -> None:
+        """Refuse requests because the engine cannot generate. An empty `why` says that it can again."""
+        if bool(why) != bool(self.unhealthy):  # the first cause stays, because an engine's errors may differ each time
+            self.unhealthy = why
+            self.settle()
+
     def settle(self) -> None:
         """Block the gate with the most important reason, or open it if there is none."""
         if self.down:  # a call that fails because the engine is being replaced is no news
@@ -137,6 +145,7 @@ class ServingState:
             return
         unavailable = self.engine_failure and _unavailable(self.engine_failure)
         why = (self.suspended and unavailable) or self.lost or unavailable
+        why = why or (self.unhealthy and _unavailable(self.unhealthy))
         if why != self._gate.blocked:
             _log.info("not serving" if why else "serving", **({"reason": why} if why else {}))
             self._gate.block(why)
@@ -150,7 +159,7 @@ class ServingState:
 
     def engine_stopped(self, why: str) -> None:
         """Take the engine down, forget what it held, and end all requests."""
-        self.lost, self.suspended = "", False
+        self.lost, self.unhealthy, self.suspended = "", "", False
         self.take_down(why)
         self._forget_all(_unavailable(why))
 

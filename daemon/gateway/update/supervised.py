@@ -139,8 +139,9 @@ class SupervisedUpdater(Updater):
     @property
     def trouble(self) -> str:
         """Why nothing is served, unless that is on purpose: for an update, a drain, or somebody's sleep call."""
-        if (overdue := self.limits.overdue) and not (self.serving.down or self.serving.suspended):
-            return overdue
+        fault = self.limits.overdue or self.serving.unhealthy
+        if fault and not (self.serving.down or self.serving.suspended):
+            return fault
         if self.attempts.target and not (self.attempts.failure or self.serving.engine_failure):
             return ""  # an update hashes the slots or traces the model, which can take longer than a restart is put off
         if self.switch.awaits_files and not self.serving.engine_failure:

@@ -3,8 +3,8 @@
 Invariant: an answer's label names the weights that produced it. `ServingState` alone sets and withdraws labels, and
 sets one only after the engine has confirmed the weights. One update runs at a time.
 
-Tasks: `run` owns the update task, the monitor's, the watchdog's and, per stream, tasks that poll the group for doubts,
-verify the engine and await the next delta. All share one event loop with the request handlers.
+Tasks: `run` owns the update task, the monitor's, the watchdog's, the health probe's and, per stream, tasks that poll
+the group for doubts, verify the engine and await the next delta. All share one event loop with the request handlers.
 
 Locking: whoever changes, polls or verifies the engine holds the engine lock, `UpdateContext.lock`. The order is leases,
 engine lock, closed gate. Where a lease is taken under the lock instead, the wait for it has a time limit. So has the
@@ -33,6 +33,7 @@ from ..drivers.limits import Limits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, next_version
 from .attempts import Attempts
+from .checks.engine_health import EngineHealth
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
 from .checks.sum_health import SumHealth
@@ -65,6 +66,7 @@ class Updater:
     slots: SlotHealth
     sums: SumHealth
     monitor: EngineMonitor
+    health: EngineHealth
     switch: VersionSwitch
     verifier: Verifier
 
@@ -89,6 +91,7 @@ class Updater:
         self.slots = SlotHealth(context, serving)
         self.sums = SumHealth(self.loader, serving)
         self.monitor = EngineMonitor(context, serving, self.pauses, self.slots, self.attempts)
+        self.health = EngineHealth(context, serving, self.pauses)
         self.switch = VersionSwitch(
             context, serving, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s
         )
@@ -111,6 +114,7 @@ class Updater:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.monitor.run())
+                tasks.create_task(self.health.run())
                 tasks.create_task(Watchdog(self.context, self.serving, self.monitor).run())
                 tasks.create_task(self._drive())
                 for follower in self.serving.followers:

@@ -35,6 +35,7 @@ class Watchdog:
         self._limits.is_watched = True
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._judge())
+            tasks.create_task(self._end_requests())
             if isinstance(engine := self._context.engine, PluginEngine):
                 tasks.create_task(self._ping(engine))
 
@@ -44,15 +45,23 @@ class Watchdog:
             await asyncio.sleep(self._context.watch_s)
             if not (why := limits.overdue) or serving.down:
                 continue
-            before, cut_s = serving.engine_failure, time.monotonic() + _CUT * limits.stall_s
+            before = serving.engine_failure
             while limits.overdue and not serving.down:
                 serving.set_engine_failure(why)
-                if time.monotonic() >= cut_s:
-                    self._context.gate.cut_all(EngineUnavailableError(why))
                 await asyncio.sleep(self._context.watch_s)
             if serving.engine_failure == why:  # an update may keep the next poll waiting for minutes
                 serving.set_engine_failure(before)
                 serving.news.set()
+
+    async def _end_requests(self) -> None:
+        """End the requests of an engine that stays overdue or unhealthy, so that a router sends them elsewhere."""
+        fine_s = time.monotonic()
+        while True:
+            await asyncio.sleep(self._context.watch_s)
+            if not (why := self._limits.overdue or self._serving.unhealthy) or self._serving.down:
+                fine_s = time.monotonic()
+            elif time.monotonic() >= fine_s + self._context.watch_s + _CUT * self._limits.stall_s:
+                self._context.gate.cut_all(EngineUnavailableError(why))
 
     async def _ping(self, engine: PluginEngine) -> None:
         """Reach the workers when the polls do not: without the plugin, and while the engine lock is held."""

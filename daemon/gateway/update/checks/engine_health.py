@@ -1,0 +1,130 @@
+"""Notice an engine that answers the gateway's own calls, but cannot generate.
+
+Invariant: only the gateway's own probes decide. A request that fails merely prompts them, so no request can take a
+healthy engine out of service.
+
+vLLM's /health reads a flag. SGLang's generates a token if the engine is idle, which crashes an engine whose memory is
+being released. So SGLang is asked only while it has requests or is under suspicion. Its /health also answers 503 after
+20 s without output, as in a pause or in a long forward pass. So a slow failure counts only after the stall limit.
+
+Locking: none. A probe is abandoned when the engine is paused, loaded or stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from typing import Any, Final
+
+from ....runtime.threads import first
+from ...drivers.base import EngineError, EngineHungError, EngineRefusedError
+from ..context import UpdateContext
+from ..pause import PauseControl
+from ..serving import ServingState
+
+_PROBES: Final = 10
+"""Probes within one stall limit."""
+_PROMPT_S: Final = 5.0
+"""A failure within this time was not caused by waiting. A failed request waits as long for the verdict."""
+
+
+class EngineHealth:
+    """Keeps `serving.unhealthy` current, from the engine's /health and from a request for one token."""
+
+    def __init__(self, context: UpdateContext, serving: ServingState, pauses: PauseControl) -> None:
+        self._context, self._engine, self._serving, self._pauses = context, context.engine, serving, pauses
+        self._suspicion = asyncio.Event()
+        self._judged = asyncio.Event()
+
+    def suspect(self) -> None:
+        """Probe the engine now, because a request has failed in it."""
+        self._suspicion.set()
+
+    async def diagnose(self) -> str:
+        """After the engine has failed a request, return what is wrong with the engine, or "" if nothing is found."""
+        if not self._serving.unhealthy and self._may_probe:
+            self.suspect()
+            with contextlib.suppress(TimeoutError):  # the token waits in a busy engine's queue
+                await asyncio.wait_for(self._judged.wait(), _PROMPT_S)
+        return self._serving.unhealthy
+
+    async def run(self) -> None:
+        """Probe the engine until cancelled."""
+        context, serving = self._context, self._serving
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(context.watch_s, context.limits.stall_s / _PROBES)):
+                    await self._suspicion.wait()
+            is_suspect = self._suspicion.is_set() or bool(serving.unhealthy)
+            if self._may_probe and (is_suspect or context.gate.active or self._engine.name != "sglang"):
+                verdict = await first(self._probe(is_suspect=is_suspect), self._until_interrupted())
+                if verdict is not None and self._may_probe:
+                    serving.set_unhealthy(verdict)
+            if is_suspect or serving.unhealthy:  # otherwise a new suspicion still needs its token
+                self._suspicion.clear()
+                self._judged.set()
+                self._judged = asyncio.Event()
+
+    @property
+    def _may_probe(self) -> bool:
+        update, serving = self._context.gate.update, self._serving
+        is_loading = (update is not None and not update.draining) or self._context.limits.loading_s
+        return not (is_loading or self._pauses.frozen or serving.suspended or serving.down)
+
+    async def _until_interrupted(self) -> None:
+        while self._may_probe:  # noqa: ASYNC110 -- five conditions, and no event for most
+            await asyncio.sleep(self._context.watch_s)
+
+    async def _probe(self, *, is_suspect: bool) -> str | None:
+        """Return what is wrong, "" if nothing is, or None if that remains unknown."""
+        try:
+            problem = await self._ask_health(is_suspect=is_suspect)
+            return problem or (await self._ask_for_token() if is_suspect else "")
+        except EngineHungError:
+            return None
+        except EngineError as error:  # the monitor reports an engine that is gone, but may not have noticed yet
+            return str(error) if is_suspect else None
+
+    async def _ask_health(self, *, is_suspect: bool) -> str:
+        """One prompt failure needs a second one, or a failed request, to count."""
+        stall_s, began_s = self._context.limits.stall_s, time.monotonic()
+        while True:
+            sent_s = time.monotonic()
+            try:
+                await self._engine.call("GET", "/health", timeout_s=stall_s)
+            except EngineHungError as error:
+                return f"{error.args[0]} (--stall-timeout)"
+            except EngineRefusedError as error:
+                if error.status < 500 or error.status == 501:  # a server without that route
+                    return ""
+                now_s = time.monotonic()
+                if (is_suspect and now_s < sent_s + _PROMPT_S) or now_s >= began_s + stall_s:
+                    return str(error.args[0])
+                is_suspect = True
+                await asyncio.sleep(self._context.watch_s)
+            else:
+                return ""
+
+    async def _ask_for_token(self) -> str:
+        """A refusal of this request, such as 400 or 429, says nothing against the engine."""
+        try:
+            path, body = await self._token_request()
+            await self._engine.call("POST", path, body, timeout_s=self._context.limits.stall_s)
+        except EngineRefusedError as error:
+            if error.status == 500:
+                return f"it cannot generate one token: {error.args[0]}"
+        return ""
+
+    async def _token_request(self) -> tuple[str, dict[str, Any]]:
+        """Token IDs need no tokenizer. No other request can find a prefix that is cached under a random key."""
+        key = secrets.token_hex(16)
+        if self._engine.name == "sglang":
+            return "/generate", {"input_ids": [1], "sampling_params": {"max_new_tokens": 1}, "extra_key": key}
+        if self._engine.name == "vllm":
+            return "/v1/completions", {"prompt": [1], "max_tokens": 1, "cache_salt": key}
+        body: dict[str, Any] = {"prompt": "1", "max_tokens": 1}
+        with contextlib.suppress(LookupError, TypeError, EngineRefusedError):
+            body["model"] = (await self._engine.call("GET", "/v1/models"))["data"][0]["id"]
+        return "/v1/completions", body
