@@ -33,6 +33,8 @@ GUEST: Final = "guest"
 """Replaces the node for a client outside the router's --control-from."""
 CALL_HEADER: Final = "X-Patchswarm-Call"
 """A router's signature on a control call."""
+PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
+"""With "true", a preempted request returns the tokens that it has. With "false", it gets an error."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 
 _MIN_TOKEN: Final = 16

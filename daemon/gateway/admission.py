@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
@@ -22,6 +22,8 @@ from .version_policy import Applied, Order
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+PARTIAL_S: Final = 2.5
+"""How long the engine gets to end a preempted request. It must fit between a grace period and the platform's kill."""
 _LABELS: Final = 4096
 """More versions than any request runs through."""
 
@@ -49,6 +51,12 @@ class Admission:
     task: asyncio.Task[object]
     cut: GatewayError | None = field(default=None)
     """Why the gate cancelled the request's task, when it did."""
+    wants_partial: bool = False
+    """Whether its client continues a generation that ends with the finish reason `abort`."""
+    preempted: GatewayError | None = None
+    """Why the engine is told to abort it, and its error if that returns nothing."""
+    engine_ids: Callable[[], list[str]] = list
+    """Returns the IDs by which the engine can abort it."""
 
 
 @dataclass(eq=False, slots=True)
@@ -95,6 +103,8 @@ class AdmissionGate:
         """Whether the engine may have cached a prefix without a version key since the last flush."""
         self.wanted = asyncio.Event()
         """Set when a request begins to wait for other weights than are applied."""
+        self.preempting = asyncio.Event()
+        """Set when a request is preempted, and has to be aborted in the engine."""
 
     def applied(self, stream: str) -> Applied | None:
         """The weights of a stream that the engine has confirmed."""
@@ -196,7 +206,7 @@ class AdmissionGate:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)
         is_awaited = self.update is not None and self.update.waits_for(admission.stream, admission.constraint)
-        if is_awaited or ((self._holds or self.stopping) and not self._inside):
+        if is_awaited or ((self._holds or self.stopping or self._blocked) and not self._inside):
             self.changed()
 
     def stop(self) -> None:
@@ -205,9 +215,17 @@ class AdmissionGate:
         self.changed()
 
     async def until_empty(self, *, updates: bool = False) -> None:
-        """After `stop`, wait until no request is inside and, with `updates`, no update runs."""
+        """After `stop` or `block`, wait until no request is inside and, with `updates`, no update runs."""
         while self._inside or (updates and self.update):
             await self._wait(None)
+
+    async def drain(self, timeout_s: float) -> None:
+        """While the gate is blocked for a restart, wait for the running requests, and then preempt the rest."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.until_empty(), timeout_s)
+        self.preempt(self.running, EngineUnavailableError(self._blocked or "the engine is restarting"))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.until_empty(), PARTIAL_S)
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -261,7 +279,7 @@ class AdmissionGate:
     ) -> AsyncIterator[None]:
         """Wait for the requests that `drain` selects, then close the gate for an update of `stream` to `order`.
 
-        Requests still running after `drain_s` seconds are cancelled with the error `cut`. Raises GatewayStoppingError.
+        Requests still running after `drain_s` seconds are preempted with the error `cut`. Raises GatewayStoppingError.
         """
         assert self.update is None, "one move at a time"
         try:
@@ -288,9 +306,23 @@ class AdmissionGate:
                 return update
             left_s = update.began_s + update.drain_s - time.monotonic()
             if left_s <= 0:
-                self.cut(inside, cut)
+                self.preempt(inside, cut)
             await self._wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
         raise GatewayStoppingError("the gateway is stopping")
+
+    def preempt(self, those: Iterable[Admission], why: GatewayError) -> None:
+        """End requests whose tokens are sound. Those that want a partial result get PARTIAL_S before they are cut."""
+        partial = []
+        for each in those:
+            if not each.wants_partial:
+                self.cut([each], why)
+            elif each.preempted is None:
+                each.preempted = why
+                partial.append(each)
+        if partial:
+            self.preempting.set()
+            loop = asyncio.get_running_loop()
+            loop.call_later(PARTIAL_S, lambda: self.cut([each for each in partial if each in self._inside], why))
 
     def cut_all(self, why: GatewayError) -> None:
         """Cancel every running request, because its version can no longer be guaranteed."""

@@ -23,7 +23,7 @@ from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from .access import ID_HEADER, Access
-from .admission import AdmissionGate
+from .admission import PARTIAL_S, AdmissionGate
 from .drivers.base import Engine, EngineError
 from .drivers.limits import STALL_S
 from .drivers.openai import OpenAiEngine
@@ -42,6 +42,7 @@ from .metrics import render_metrics
 from .proxy.control_right import ControlRight
 from .proxy.generation_control import GenerationControl
 from .proxy.guard import EngineKey, addressed_to, guard
+from .proxy.partial_results import PartialResults
 from .proxy.proxy import Proxy
 from .proxy.router_stop import router_stop
 from .proxy.trainer_numbers import TrainerNumbers
@@ -65,8 +66,11 @@ T = TypeVar("T", bound=msgspec.Struct)
 _SHUTDOWN_S: Final = 1.0
 _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
+_ANSWER_S: Final = PARTIAL_S + 1.0
+"""The same if requests return partial results."""
 _HURRY_S: Final = 1.0
 """The same after a second signal, whose 3 s must also suffice to resume the engine."""
+_STOPPED: Final = "the gateway stopped before this request had finished"
 _HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 _BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
@@ -197,7 +201,7 @@ async def serve_gateway(
         runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
-        stack.push_async_callback(_end_requests, gate, gate.until_empty, _HURRY_S)
+        stack.push_async_callback(_end_requests, gate)
         for each in listeners:
             await web.SockSite(runner, each, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
@@ -218,21 +222,25 @@ async def serve_gateway(
             registered.cancel()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(role.finished(), config.grace_s)
-            await _end_requests(gate, role.finished, _ABORT_S)
+            if running := gate.running:
+                _log.warning("aborting requests", requests=len(running))
+            gate.preempt(running, GatewayStoppingError(_STOPPED))
+            limit_s = _ANSWER_S if any(each.preempted for each in running) else _ABORT_S
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(role.finished(), limit_s if running or gate.update else 0)
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
 
 
-async def _end_requests(gate: AdmissionGate, ended: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+async def _end_requests(gate: AdmissionGate) -> None:
     """End the running requests with an error, and abort them in the engine."""
     gate.stop()
     if gate.active:
         _log.warning("aborting requests", requests=gate.active)
-    gate.cut_all(GatewayStoppingError("the gateway stopped before this request had finished"))
-    if gate.active or gate.update:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(ended(), timeout_s)
+    gate.cut_all(GatewayStoppingError(_STOPPED))
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(gate.until_empty(), _HURRY_S)
 
 
 async def _leader(
@@ -261,6 +269,7 @@ async def _leader(
         verify_period_s=config.verify_period_s,
     )
     updater.limits.stall_s = config.stall_timeout_s
+    updater.switch.prefixes.max_age = config.prefix_cache_age
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
     followers = {target.adapter: Follower(client, target, updater.serving.wake) for target in targets}
@@ -304,8 +313,10 @@ async def _leader(
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
+    partials = PartialResults(engine, gate, proxy, by_default=config.wait_on_update_calls)
+    tasks.create_task(partials.run())
     control = GenerationControl(
-        engine, gate, updater.pauses, proxy, stream=config.stream, timeout_s=config.pause_timeout_s
+        engine, gate, updater.pauses, proxy, partials, stream=config.stream, timeout_s=config.pause_timeout_s
     )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:

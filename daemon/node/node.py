@@ -37,6 +37,7 @@ from ..config.home import Home, read_token
 from ..config.schema import Config, Local, Stream
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
+from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
 from ..history.service import History
@@ -262,7 +263,7 @@ class Node:
                     stop_gateway.set()
                     await asyncio.wait([gateway])
                 await self.driver.leave()
-                await self._routing.drain(self.config.gateway.grace_s)
+                await self._routing.drain(self.config.gateway.grace_s + PARTIAL_S)  # a gateway's last answers come then
                 drained()
 
     def reconfigure(self, config: Config) -> None:

@@ -15,6 +15,7 @@ from engines.conftest import HEADERS, KEY, output, probe
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.proxy.router_stop import SECRET_HEADER, TAG_HEADER, tag_of
 
 SETUPS = ("dense",)
 
@@ -178,3 +179,69 @@ async def test_a_gateway_and_a_daemon_are_stopped_and_killed(machine, started):
     await asyncio.to_thread(machine.node.start)
     await machine.until_no_lease()
     assert len((await machine.at(5))["moves"]) == 1
+
+
+def partial_requests(kind):
+    """Return long requests on every route that can return a partial result."""
+    openai = probe(max_tokens=900, return_token_ids=True)
+    chat = {name: value for name, value in openai.items() if name != "prompt"}
+    requests = [
+        ("/v1/completions", openai),
+        ("/v1/completions", openai | {"prompt": ["one", "two"]}),
+        ("/v1/chat/completions", chat | {"messages": [{"role": "user", "content": "hi"}], "logprobs": True}),
+    ]
+    if kind == "sglang":
+        sampling = {"max_new_tokens": 900, "ignore_eos": True}
+        return [*requests, ("/generate", {"input_ids": [1, 2], "sampling_params": sampling, "return_logprob": True})]
+    sampling = {"max_tokens": 900, "ignore_eos": True, "logprobs": 1}
+    return [*requests, ("/inference/v1/generate", {"model": "model", "token_ids": [1, 2], "sampling_params": sampling})]
+
+
+def check_partial(answer):
+    assert answer.status == 200, answer.body
+    reasons = set(re.findall(rb'"finish_reason":\s*(?:\{"type":\s*)?"(\w+)"', answer.body))
+    assert reasons == {b"abort"}, answer.body[-600:]
+    assert b'"weight_version_end":1' in answer.body
+    if answer.headers["Content-Type"].startswith("text/event-stream"):
+        assert answer.events()[-1] == "[DONE]"
+        return
+    whole = answer.json()
+    if meta := whole.get("meta_info"):
+        count = len(whole["output_ids"])
+        assert 0 < count == len(meta["output_token_logprobs"]) == meta["weight_versions"][-1]["end"]
+        return
+    logprobs = [each["logprobs"].get("content") or each["logprobs"]["token_logprobs"] for each in whole["choices"]]
+    assert 0 < sum(map(len, logprobs)) == whole["usage"]["completion_tokens"]
+
+
+class TestPartialResults:
+    SETUPS = ("noplugin",)
+
+    async def test_preempted_requests_return_their_tokens(self, machine, started):
+        await machine.publish(started[1].first)
+        await machine.start("--grace", "0", "--update-calls", "wait")
+        await machine.at(1)
+
+        async def start(requests, headers):
+            asked = [(path, body | {"stream": stream}) for path, body in requests for stream in (False, True)]
+            tasks = [asyncio.create_task(machine.gateway.ask(*each, headers=HEADERS | headers)) for each in asked]
+            await machine.gateway.ask(
+                "/v1/completions", probe(max_tokens=20), headers=HEADERS
+            )  # they have begun by then
+            assert [task.result().body[:300] for task in tasks if task.done()] == []
+            return tasks
+
+        # A router stops. Another client's request runs on, so each is aborted by its ID.
+        other = await start([("/v1/completions", probe(max_tokens=900, n=2, temperature=1))], {})
+        tasks = await start(partial_requests(machine.engine.kind), {TAG_HEADER: tag_of("secret")})
+        await machine.gateway.ask("/health", headers={SECRET_HEADER: "secret"})
+        for answer in await asyncio.gather(*tasks):
+            check_partial(answer)
+        assert not any(task.done() for task in other)
+
+        # The gateway stops.
+        tasks = await start(partial_requests(machine.engine.kind), {})
+        machine.process.terminate()
+        for answer in await asyncio.gather(*tasks, *other):
+            check_partial(answer)
+        assert await machine.process.wait() == 0

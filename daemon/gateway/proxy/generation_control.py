@@ -21,7 +21,9 @@ from ..admission import AdmissionGate
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, Kind
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
+from ..response_stamp import assemble, members
 from ..update.pause import PauseControl
+from .partial_results import PartialResults, batch_size
 from .proxy import Proxy
 from .request_body import find_constraint
 
@@ -68,8 +70,6 @@ class _Fields(msgspec.Struct):
     rid: str | list[str] | None = None
     request_id: str | None = None
     stream: bool | None = None
-    text: str | None = None
-    input_ids: list[int] | None = None
 
 
 @dataclass(eq=False, slots=True)
@@ -83,7 +83,10 @@ class _Generation:
     def fields(self) -> _Fields | None:
         """None for a batch, and for a body that is not JSON."""
         try:
-            return msgspec.json.decode(self.body, type=_Fields)
+            body = members(self.body)  # it also reads NaN and Infinity
+            known = {name: body[name] for name in _Fields.__struct_fields__ if name in body} if body else {}
+            is_batch = batch_size(body or {}, "text", "input_ids")
+            return None if body is None or is_batch else msgspec.json.decode(assemble(known), type=_Fields)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return None
 
@@ -100,13 +103,22 @@ class GenerationControl:
     """
 
     def __init__(
-        self, engine: Engine, gate: AdmissionGate, pauses: PauseControl, proxy: Proxy, *, stream: str, timeout_s: float
+        self,
+        engine: Engine,
+        gate: AdmissionGate,
+        pauses: PauseControl,
+        proxy: Proxy,
+        partials: PartialResults,
+        *,
+        stream: str,
+        timeout_s: float,
     ) -> None:
         self._engine = engine
         self._gate = gate
         self._pauses = pauses
         self._stream = stream
         self._proxy = proxy
+        self._partials = partials
         self._timeout_s = timeout_s
         self._generations: dict[asyncio.Task[Any], _Generation] = {}
         self._hold = contextlib.ExitStack()
@@ -136,7 +148,7 @@ class GenerationControl:
         assert task is not None
         generation = self._generations[task] = _Generation(await request.read())
         try:
-            return await self._proxy.handle(request)
+            return await self._partials.handle(request)
         except asyncio.CancelledError:
             if generation.dismissed is None or task.uncancel():
                 raise

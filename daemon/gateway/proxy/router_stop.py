@@ -34,7 +34,7 @@ def router_stop(gate: AdmissionGate) -> Middleware:
         if secret := request.headers.get(SECRET_HEADER):
             tag = tag_of(secret)
             theirs = [each for each in gate.running if tags.get(each.task) == tag]
-            gate.cut(theirs, GatewayStoppingError("the router stopped before this request had finished"))
+            gate.preempt(theirs, GatewayStoppingError("the router stopped before this request had finished"))
         task = asyncio.current_task()
         tags[task] = request.headers.get(TAG_HEADER)
         try:

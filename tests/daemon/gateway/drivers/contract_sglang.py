@@ -282,7 +282,8 @@ class ContractSglang(ContractEngine):
                     "matched_stop": None,
                 }
                 await self.event(response, {**head, "object": chunk_kind, "choices": [choice], "usage": None})
-            choice = {"index": 0, **part(""), "logprobs": None, "finish_reason": "length", "matched_stop": None}
+            reason = "abort" if rid in self.aborted else "length"
+            choice = {"index": 0, **part(""), "logprobs": None, "finish_reason": reason, "matched_stop": None}
             await self.event(response, {**head, "object": chunk_kind, "choices": [choice], "usage": None})
             if body.get("stream_options", {}).get("include_usage"):
                 usage = {"prompt_tokens": 3, "completion_tokens": made, "total_tokens": 3 + made}
@@ -291,7 +292,8 @@ class ContractSglang(ContractEngine):
             await response.write_eof()
             return response
         made_tokens = [token async for token in self.tokens(rid, count)]
-        choice = {"index": 0, **whole("".join(f"{each} " for each in made_tokens)), "finish_reason": "length"}
+        reason = "abort" if rid in self.aborted else "length"
+        choice = {"index": 0, **whole("".join(f"{each} " for each in made_tokens)), "finish_reason": reason}
         label = "5000" if fault == "other_version" else self.label
         if body.get("return_meta_info"):
             choice["meta_info"] = {"weight_version": label}

@@ -170,7 +170,8 @@ class ContractVllm(ContractEngine):
             return self._error("Parameter 'cache_salt' must be a non-empty string if provided.")
         if len(body.get("cache_salt", "")) > 128:
             return self._error("Parameter 'cache_salt' must be at most 128 characters")
-        rid = f"cmpl-{len(self.generated)}"
+        name = request.headers.get("X-Request-Id")
+        rid = f"cmpl-{name}-0" if name else f"cmpl-{len(self.generated)}"
         count = body.get("max_tokens", 16)
         adapter = self.adapters.get(body.get("model", ""))
         head = {"id": rid, "object": "text_completion", "created": 1, "model": body.get("model", "model")}
@@ -182,6 +183,8 @@ class ContractVllm(ContractEngine):
                 reason = "length" if made == count else None
                 choice = {"index": 0, "text": f"{token} ", "logprobs": None, "finish_reason": reason}
                 await self.event(response, {**head, "choices": [choice]})
+            if rid in self.aborted:
+                await self.event(response, {**head, "choices": [{"index": 0, "text": "", "finish_reason": "abort"}]})
             await self.event(response, "[DONE]")
             await response.write_eof()
             return response

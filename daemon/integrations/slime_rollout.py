@@ -1,0 +1,38 @@
+"""Continue a slime sample on another host when its host is preempted.
+
+slime's default rollout expects an abort only after its own call. It would train on any other aborted sample.
+"""
+
+from __future__ import annotations
+
+import copy
+import importlib
+from typing import Any, Final
+
+from ..errors import DaemonError
+
+_EMPTY_ABORTS: Final = 60
+"""As many attempts as slime makes after errors."""
+
+
+async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
+    """Call slime's `generate` until the sample has ended. Name it in `--custom-generate-function-path`.
+
+    It returns an aborted sample only if slime has aborted the rollout. Raises DaemonError if hosts keep aborting a
+    sample without adding a token.
+    """
+    rollout = importlib.import_module("slime.rollout.sglang_rollout")
+    # With images, slime sends only the prompt, so such a sample must begin again.
+    initial = copy.deepcopy(vars(sample)) if (sample.multimodal_inputs or {}).get("images") else None
+    empty = 0
+    while empty < _EMPTY_ABORTS:
+        length = sample.response_length
+        sample = await rollout.generate(args, sample, dict(sampling_params))  # it subtracts from max_new_tokens
+        if sample.status != sample.Status.ABORTED or rollout.GenerateState(args).aborted:
+            return sample
+        empty = 0 if sample.response_length > length else empty + 1
+        if initial is not None:
+            vars(sample).update(copy.deepcopy(initial))
+    raise DaemonError(
+        f"a sample was aborted {empty} times in a row without a new token", remedy="see the engines' logs"
+    )

@@ -1,0 +1,94 @@
+"""slime's own rollout code, in front of a router and two `serve` hosts that accept no connections."""
+
+import asyncio
+import contextlib
+import importlib
+import os
+import sys
+from argparse import Namespace
+from unittest import mock
+
+import aiohttp
+import pytest
+from local_fleet import COMMAND, free_port
+from real_engines import models
+from real_engines.launch import serve_with
+from support.serving import Serve
+
+from patchswarm import AsyncClient
+from patchswarm.daemon.pki import enrollment
+
+SETUPS = ("sglang-served",)
+TOKENS = 900
+
+
+@pytest.fixture
+def slime(monkeypatch):
+    if not (checkout := os.environ.get("PATCHSWARM_SLIME")):
+        pytest.skip("slime is not on PyPI: name a checkout in PATCHSWARM_SLIME")
+    monkeypatch.syspath_prepend(checkout)
+    pytest.importorskip("httpx")
+    for name in ("ray", "pylatexenc"):  # it imports them for its actors and rewards
+        monkeypatch.setitem(sys.modules, name, mock.MagicMock())
+    return importlib.import_module("slime.rollout.sglang_rollout")
+
+
+class Arguments(Namespace):
+    def __getattr__(self, name):
+        """slime's other options are off."""
+
+
+@pytest.mark.real_start
+async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, head, root):
+    model, port = models.write_model(root / "model"), free_port()
+    await head.publish("qwen", model, label="weight_v000007")
+    args = Arguments(
+        hf_checkpoint=str(model),
+        sglang_router_ip="127.0.0.1",
+        sglang_router_port=port,
+        sglang_server_concurrency=8,
+        rollout_num_engines=1,
+        group_rm=True,
+        router_policy="consistent_hashing",
+    )
+    importlib.import_module("slime.utils.http_utils").init_http_client(args)
+    sampling = {"max_new_tokens": TOKENS, "ignore_eos": True}
+
+    async with contextlib.AsyncExitStack() as stack:
+        hosts = []
+        for name in "ab":
+            (root / name).mkdir()
+            arguments, environment = serve_with("sglang", root / name)
+            token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
+            line = ["--home", root / name / "home", "--join", token, "--site", name, "--listen", "", "--stream", "qwen"]
+            line += ["--update-calls", "wait", "--grace", "0", *arguments]
+            hosts.append(await stack.enter_async_context(Serve(root, line, environment, 900)))
+        line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", head.home.root)
+        route = await asyncio.create_subprocess_exec(COMMAND, *line)
+        stack.push_async_callback(route.wait)
+        stack.callback(route.terminate)
+        client = await stack.enter_async_context(AsyncClient(head.config.local.socket))
+        await client.wait_fleet("qwen", 1, hosts=2, timeout_s=600)
+
+        # The first sample has the hook. The second is given back to slime, as its fully asynchronous rollout does.
+        samples = [slime.Sample(prompt="The weights are", session_id="one") for _ in range(2)]
+        samples[0].generate_function_path = "patchswarm.integrations.slime_rollout.generate"
+        tasks = [asyncio.create_task(slime.generate_and_rm(args, each, dict(sampling))) for each in samples]
+        busy = None
+        while busy is None:
+            assert not any(task.done() for task in tasks), await asyncio.gather(*tasks)
+            for each in hosts:
+                with contextlib.suppress(aiohttp.ClientError):
+                    if (await each.ask("/v1/loads"))[1]["loads"][0]["num_running_reqs"] == 2:
+                        busy = each
+        busy.process.terminate()
+        aborted = await tasks[1]
+        kept = list(aborted.tokens), list(aborted.rollout_log_probs)
+        assert (aborted.status, 0 < aborted.response_length < TOKENS) == (slime.Sample.Status.ABORTED, True)
+        assert await busy.ended() == 0
+
+        for sample in await asyncio.gather(tasks[0], slime.generate_and_rm(args, aborted, dict(sampling))):
+            assert sample.status == slime.Sample.Status.TRUNCATED
+            assert sample.response_length == len(sample.rollout_log_probs) == TOKENS
+            assert sample.weight_versions == ["7", "7"]
+        assert (aborted.tokens[: len(kept[0])], aborted.rollout_log_probs[: len(kept[1])]) == kept
