@@ -20,7 +20,8 @@ from ..errors import Exit, InProcessError
 T = TypeVar("T")
 
 SESSION_HEADER: Final = "X-Session-Id"
-_RETRIED: Final = frozenset({409, 429, 502, 503, 504})
+_PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
+_RETRIED: Final = frozenset({409, 429, 499, 502, 503, 504})
 _RETRY_S: Final = 0.5
 
 
@@ -51,9 +52,25 @@ def columns(episodes: Sequence[Sequence[Turn]]) -> dict[str, list[Any]]:
     }
 
 
+class _Reason(msgspec.Struct):
+    type: str
+
+
+class _Choice(msgspec.Struct):
+    finish_reason: str | None = None
+
+
 class _Labels(msgspec.Struct):
-    weight_version_start: int
-    weight_version_end: int
+    """A request that was aborted before it began has no versions."""
+
+    weight_version_start: int | None = None
+    weight_version_end: int | None = None
+    choices: tuple[_Choice, ...] = ()
+    finish_reason: _Reason | None = None
+
+    @property
+    def is_aborted(self) -> bool:
+        return self.finish_reason == _Reason("abort") or _Choice("abort") in self.choices
 
 
 class _SglangLabels(msgspec.Struct):
@@ -68,6 +85,7 @@ class Answer(Generic[T]):
     start: int
     end: int
     gateway: str
+    is_partial: bool = False
 
     def turn(self, tokens: int, low: int, high: int) -> Turn:
         """Return the labels. Raises RolloutError unless the versions lie between `low` and `high`."""
@@ -123,21 +141,35 @@ class Connection:
         """Wait until a gateway answers."""
         await self._retrying("/health", lambda: self._send("GET", "/health"))
 
-    async def generate(self, path: str, body: Callable[[], Any], kind: type[T], session_id: str = "") -> Answer[T]:
-        """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host."""
-        headers = {SESSION_HEADER: session_id} if session_id else {}
-        data, gateway = await self._retrying(path, lambda: self._send("POST", path, json=body(), headers=headers))
+    async def generate(
+        self, path: str, body: Callable[[], Any], kind: type[T], session_id: str = "", *, partial: bool = False
+    ) -> Answer[T]:
+        """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host.
+
+        An aborted request is sent again. With `partial`, its answer is returned instead, for the caller to continue.
+        """
+        headers = {_PARTIAL_HEADER: str(partial).lower()} | ({SESSION_HEADER: session_id} if session_id else {})
         is_sglang = path == "/generate"
-        try:
-            decode = msgspec.json.decode
-            labels = decode(data, type=_SglangLabels).meta_info if is_sglang else decode(data, type=_Labels)
-            decoded = decode(data, type=kind)
-        except msgspec.DecodeError as error:
-            raise RolloutError(
-                f"{self._endpoint.url}{path}: {error}",
-                remedy=f"use a patchswarm gateway in front of {'SGLang' if is_sglang else 'vLLM'}",
-            ) from None
-        return Answer(decoded, labels.weight_version_start, labels.weight_version_end, gateway)
+
+        def foreign(problem: object) -> RolloutError:
+            remedy = f"use a patchswarm gateway in front of {'SGLang' if is_sglang else 'vLLM'}"
+            return RolloutError(f"{self._endpoint.url}{path}: {problem}", remedy=remedy)
+
+        async def attempt() -> Answer[T]:
+            data, gateway = await self._send("POST", path, json=body(), headers=headers)
+            try:
+                decode = msgspec.json.decode
+                labels = decode(data, type=_SglangLabels).meta_info if is_sglang else decode(data, type=_Labels)
+                start, end = labels.weight_version_start, labels.weight_version_end
+                if labels.is_aborted and (not partial or start is None):
+                    raise _TryAgainError(f"{gateway} aborted the request")
+                if start is None or end is None:
+                    raise foreign("the response has no version labels")
+                return Answer(decode(data, type=kind), start, end, gateway, labels.is_aborted)
+            except msgspec.DecodeError as error:
+                raise foreign(error) from None
+
+        return await self._retrying(path, attempt)
 
     async def _retrying(self, path: str, attempt: Callable[[], Awaitable[T]]) -> T:
         url, timeout_s, failure = self._endpoint.url + path, self._endpoint.timeout_s, "no response"
@@ -169,6 +201,8 @@ class Connection:
             raise _TryAgainError(str(error) or type(error).__name__) from None
         if response.status != 200:
             failure = f"HTTP {response.status}: {data[:500].decode(errors='replace')}"
+            if response.headers.get("X-Should-Retry") == "false":  # for example, the request kills engines
+                raise RolloutError(f"{url}: {failure}", remedy="see the engines' logs")
             has_passed = response.status == 409 and "Retry-After" not in response.headers
             if response.status in _RETRIED and not has_passed:
                 raise _TryAgainError(failure)

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
+import weakref
+from array import array
 from collections import OrderedDict
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from ...errors import BadInputError
-from ..endpoint import Answer, Endpoint, RolloutError
-from .engines import Request, SglangResponse, Tokens, VllmResponse
+from ..completion import Completer
+from ..endpoint import Endpoint, RolloutError
+from ..engines import Experts, Request, SglangResponse, VllmResponse
 from .options import Options
 
 _SESSIONS: Final = 100_000
-_ABORTS: Final = 10
 
 
 class Steps(Protocol):
@@ -42,6 +45,29 @@ class Policy:
     routing: tuple[int, int] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class _LastTurn:
+    """A trajectory's latest version, its routed experts, and a digest of the tokens that these belong to.
+
+    verl does not say when a trajectory ends, so its experts are kept only for as long as its agent loop keeps them.
+    """
+
+    version: int
+    experts: weakref.ref[Experts] | None = None
+    digest: bytes = b""
+
+    def experts_for(self, prompt_ids: list[int]) -> Experts | None:
+        """Return the experts if the prompt continues this turn. A loop may edit its history, or reuse an ID."""
+        experts = self.experts() if self.experts else None
+        if experts is None or len(prompt_ids) <= len(experts) or _digest(prompt_ids[: len(experts)]) != self.digest:
+            return None
+        return experts
+
+
+def _digest(ids: list[int]) -> bytes:
+    return hashlib.sha256(array("q", ids)).digest()
+
+
 class Generator:
     """Serves the agent loops of one process. All turns of a trajectory come from one process."""
 
@@ -49,9 +75,12 @@ class Generator:
         self._options = options
         self._policy = policy
         self._ledger = steps
-        self._endpoint = Endpoint.of(options.endpoint, None, options.ca_file, options.timeout_s)
+        endpoint = Endpoint.of(options.endpoint, None, options.ca_file, options.timeout_s)
+        self._completer = Completer(
+            endpoint, VllmResponse if options.engine == "vllm" else SglangResponse, options.model
+        )
         self._steps: dict[int, int] = {}
-        self._reached: OrderedDict[str, int] = OrderedDict()
+        self._turns: OrderedDict[str, _LastTurn] = OrderedDict()
         # Ray limits an actor's concurrent calls, so waiting calls could shut out the call that they wait for.
         self._asking_oldest, self._asking_step = asyncio.Lock(), asyncio.Lock()
 
@@ -61,18 +90,22 @@ class Generator:
         async with self._asking_oldest:
             oldest = await self._ledger.oldest_version()
         # verl takes a trajectory's range of steps from its first and last turn, so versions must not go back.
-        oldest = max(oldest, self._reached.get(session, oldest))
-        answer, tokens = await self._complete(session, request, oldest)
-        answer.turn(len(tokens.token_ids), oldest, answer.end)
+        before = self._turns.get(session, _LastTurn(oldest))
+        oldest = max(oldest, before.version)
+        answer = await self._completer.complete(session, request, oldest, before.experts_for(prompt_ids))
+        tokens, turn = answer.body, _LastTurn(answer.end)
+        if tokens.routed_experts is not None:
+            digest = _digest((prompt_ids + tokens.token_ids)[:-1])
+            turn = _LastTurn(answer.end, weakref.ref(tokens.routed_experts), digest)
         first, last = await self._step_of(answer.start), await self._step_of(answer.end)
-        self._reached[session] = answer.end
-        self._reached.move_to_end(session)
-        if len(self._reached) > _SESSIONS:
-            self._reached.popitem(last=False)
+        self._turns[session] = turn
+        self._turns.move_to_end(session)
+        if len(self._turns) > _SESSIONS:
+            self._turns.popitem(last=False)
         return {
             "token_ids": tokens.token_ids,
-            "log_probs": tokens.log_probs if request.logprobs else None,
-            "routed_experts": tokens.routed_experts if request.routed_experts else None,
+            "log_probs": tokens.log_probs,
+            "routed_experts": tokens.routed_experts,
             "stop_reason": "completed",
             "extra_fields": {
                 "global_steps": last,
@@ -101,30 +134,7 @@ class Generator:
         logprobs = bool(sampling.pop("logprobs", False))
         # vLLM hosts start from the same seed, and would repeat each other's samples.
         seed = secrets.randbits(63)
-        return Request(prompt_ids, sampling, max(1, min(limit, room)), seed, logprobs, policy.routing is not None)
-
-    async def _complete(self, session: str, request: Request, oldest: int) -> tuple[Answer[Any], Tokens]:
-        kind: type[VllmResponse | SglangResponse] = VllmResponse if self._options.engine == "vllm" else SglangResponse
-        body = kind.body(request) | {"weight_version": {"min_version": oldest}}
-        body |= {"model": self._options.model} if self._options.model else {}
-        async with self._endpoint.connect() as connection:
-            for _ in range(_ABORTS):
-                answer = await connection.generate(kind.PATH, lambda: body, kind, session)
-                tokens = answer.body.tokens(self._policy.routing or (1, 1))
-                if not tokens.aborted:
-                    break
-            else:
-                raise RolloutError(f"{answer.gateway} aborted a request {_ABORTS} times", remedy="see the engine's log")
-        if request.logprobs and len(tokens.log_probs or ()) != len(tokens.token_ids):
-            raise RolloutError(
-                f"{answer.gateway} did not return a logprob for each token", remedy="see the engine's log"
-            )
-        if request.routed_experts and tokens.routed_experts is None:
-            raise RolloutError(
-                f"{answer.gateway} returned no routed experts",
-                remedy="start every engine with --enable-return-routed-experts",
-            )
-        return answer, tokens
+        return Request(prompt_ids, sampling, max(1, min(limit, room)), seed, logprobs, policy.routing)
 
     async def _step_of(self, version: int) -> int:
         if version not in self._steps:

@@ -52,7 +52,7 @@ class ToolCallingVllm(ContractVllm):
 
     def __init__(self, tokenizer):
         super().__init__()
-        self.tokenizer = tokenizer
+        self.tokenizer, self.has_aborted = tokenizer, False
 
     async def collective_rpc(self, request):
         body = await request.json()
@@ -63,6 +63,10 @@ class ToolCallingVllm(ContractVllm):
         return web.json_response({"results": [None, None]})
 
     async def completions(self, request):
+        if not self.has_aborted:  # no trainer may take this for a whole turn
+            self.has_aborted = True
+            choice = {"token_ids": [0], "logprobs": {"token_logprobs": [-1.0]}, "finish_reason": "abort"}
+            return web.json_response({"choices": [choice]})
         self.remember(request, body := await request.json())
         if body.get("model", self.served_name) != self.served_name or body["max_tokens"] < 1:
             return self._error("unknown model, or no room for a token")

@@ -18,6 +18,10 @@ TRAINER = SimpleNamespace(
 )
 
 
+def refusal(status, **headers):
+    return web.Response(status=status, text="the reason", headers=headers)
+
+
 @pytest.fixture
 async def fleet(monkeypatch):
     """An endpoint that first returns the statuses in `faults`, and a publisher at version `latest`."""
@@ -28,7 +32,7 @@ async def fleet(monkeypatch):
         body = await request.json()
         state.requests.append((request.path, request.headers.get("Authorization"), body["weight_version"]))
         if state.faults:
-            return web.Response(status=state.faults.pop(), text="the reason")
+            return fault if isinstance(fault := state.faults.pop(), web.Response) else refusal(fault)
         choice = {"token_ids": body["prompt"][::-1], "logprobs": {"token_logprobs": [-1.0] * len(body["prompt"])}}
         return web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": state.served})
 
@@ -47,6 +51,13 @@ async def test_completions_keep_their_order_through_retries(fleet):
     assert fleet.requests == [("/v1/completions", "Bearer secret", {"min_version": 5, "max_version": 5})] * 5
 
 
+async def test_an_aborted_completion_is_generated_again(fleet):
+    choice = {"token_ids": [98], "logprobs": {"token_logprobs": [-1.0]}, "finish_reason": "abort"}
+    fleet.faults = [499, web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": 5})]
+    assert (await asyncio.to_thread(fleet.rollout(), ["ab"], TRAINER))["completion_ids"] == [[98, 97]]
+    assert len(fleet.requests) == 3
+
+
 async def test_lag_never_reaches_back_into_an_earlier_run(fleet):
     rollout = fleet.rollout(max_lag=2)
     for fleet.latest in (5, 6, 7):
@@ -62,6 +73,7 @@ async def test_lag_never_reaches_back_into_an_earlier_run(fleet):
     [
         ({"faults": [401]}, RolloutError, "HTTP 401: the reason"),
         ({"faults": [409]}, RolloutError, "HTTP 409"),  # without Retry-After: the version has passed
+        ({"faults": [refusal(503, **{"X-Should-Retry": "false"})]}, RolloutError, "HTTP 503"),
         ({"faults": [200]}, RolloutError, "gateway.*vLLM"),
         ({"served": 6}, RolloutError, "versions 5 to 6"),
         ({"latest": None}, BadInputError, "trainer's callbacks"),

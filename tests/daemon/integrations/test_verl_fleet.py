@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import io
+import weakref
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,51 +12,68 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations import endpoint
 from patchswarm.daemon.integrations.endpoint import RolloutError
 from patchswarm.daemon.integrations.verl_backend.generator import Generator, Policy
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.integrations.verl_backend.options import options_of
 
-EXPERTS = np.arange(18, dtype=np.int32).reshape(3, 3, 2)
+LIMITS = {"/v1/completions": "max_tokens", "/generate": "max_new_tokens"}
+STARTS = {"/v1/completions": "routed_experts_prompt_start", "/generate": "routed_experts_start_len"}
+ENGINES = pytest.mark.parametrize("engine", ["vllm", "sglang"])
 
 
-def answer(path, state):
-    labels = {"weight_version_start": state.served[0], "weight_version_end": state.served[1]}
-    reason = state.reasons.pop() if state.reasons else "length"
+def experts(version, start, end):
+    """Each row has its position, and the version that routed it."""
+    return np.array([[[position, version]] * 3 for position in range(start, end)], np.int32)
+
+
+def answer(path, body, state):
+    """Each token is its position, and its logprob is minus its version. `state.next` overrides the state once."""
+    now = SimpleNamespace(**vars(state) | (state.next.pop(0) if state.next else {}))
+    labels = {"weight_version_start": now.served[0], "weight_version_end": now.served[1]} if now.served else {}
+    version, prompt = labels.get("weight_version_end", 0), len(body.get("prompt") or body["input_ids"])
+    ids = list(range(prompt, prompt + min(now.count, body.get("sampling_params", body).get(LIMITS[path]))))
+    start = body.get(STARTS[path], 0) if now.start_row is None else now.start_row
+    rows, logprobs = experts(version, start, prompt + len(ids) - 1), [-float(version)] * len(ids) * now.logprobs
     if path == "/generate":
-        meta = {"finish_reason": {"type": reason}, "output_token_logprobs": [[-1.0, 7, None], [-2.0, 8, None]]}
-        meta |= {"routed_experts": base64.b64encode(EXPERTS).decode()} if state.experts else {}
-        return {"output_ids": [7, 8], "meta_info": meta | labels}
-    np.save(file := io.BytesIO(), EXPERTS)
-    choice = {"token_ids": [7, 8], "finish_reason": reason, "logprobs": {"token_logprobs": [-1.0, -2.0]}}
-    choice |= {"routed_experts": base64.b64encode(file.getvalue()).decode()} if state.experts else {}
+        meta = {"finish_reason": {"type": now.reason}, "output_token_logprobs": [[each, 0, None] for each in logprobs]}
+        meta |= {"routed_experts": base64.b64encode(rows).decode()} if now.experts else {}
+        return {"output_ids": ids, "meta_info": meta | labels}
+    np.save(file := io.BytesIO(), rows)
+    choice = {"token_ids": ids, "finish_reason": now.reason, "logprobs": {"token_logprobs": logprobs}}
+    choice |= {"routed_experts": base64.b64encode(file.getvalue()).decode()} if now.experts else {}
     return {"choices": [choice], **labels}
 
 
 @pytest.fixture
-async def job():
+async def job(monkeypatch):
     """A job that resumed at step 40 and published it as version 7, and an endpoint that answers with `served`."""
-    state = SimpleNamespace(served=(7, 7), experts=True, reasons=[], bodies=[], sessions=[])
+    monkeypatch.setattr(endpoint, "_RETRY_S", 0.01)
+    state = SimpleNamespace(served=(7, 7), count=2, reason="length", experts=True, logprobs=True, start_row=None)
+    state.next, state.bodies, state.sessions, state.partial = [], [], [], []
 
     async def handle(request):
         state.bodies.append(await request.json())
         state.sessions.append(request.headers.get("X-Session-Id"))
-        return web.json_response(answer(request.path, state))
+        state.partial.append(request.headers["X-Patchswarm-Partial"])
+        return web.json_response(answer(request.path, state.bodies[-1], state))
 
     async def publish(step, version):
         await state.ledger.begin(step)
         await state.ledger.record(step, version)
         await state.ledger.make_due(step)
 
-    async def start(routing=None, **given):
+    async def start(routing=None, context=12, **given):
         options = options_of({"endpoint": f"127.0.0.1:{server.port}", "stream": "policy", **given})
         state.ledger = Ledger(options.max_lag)
         await publish(40, 7)
-        generator = Generator(options, Policy(4, 6, 12, {"repetition_penalty": 1.0}, routing), state.ledger)
+        generator = Generator(options, Policy(4, 6, context, {"repetition_penalty": 1.0}, routing), state.ledger)
         return lambda session="a", prompt=(1, 2), **sampling: generator.generate(session, list(prompt), sampling)
 
     state.start, state.publish = start, publish
     state.floors = lambda: [body["weight_version"]["min_version"] for body in state.bodies]
+    state.starts = lambda: [sum(body.get(name, 0) for name in STARTS.values()) for body in state.bodies]
     async with RawTestServer(handle) as server:
         yield state
 
@@ -64,14 +82,93 @@ def steps(output):
     return tuple(output["extra_fields"][f"{end}_global_steps"] for end in ("min", "max"))
 
 
-@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+@ENGINES
 async def test_a_turn_has_tokens_logprobs_experts_and_the_step_of_its_version(job, engine):
     generate = await job.start(engine=engine, routing=(3, 2))
-    job.reasons = ["abort"]
+    job.next = [{"reason": "abort", "count": 0}, {"reason": "abort", "count": 0, "served": None}]
     output = await generate(logprobs=True)
-    assert (output["token_ids"], output["log_probs"], steps(output)) == ([7, 8], [-1.0, -2.0], (40, 40))
-    np.testing.assert_array_equal(output["routed_experts"], EXPERTS)
-    assert job.sessions == ["a", "a"]
+    assert (output["token_ids"], output["log_probs"], steps(output)) == ([2, 3], [-7.0, -7.0], (40, 40))
+    np.testing.assert_array_equal(output["routed_experts"], experts(7, 0, 3))
+    assert job.sessions == ["a"] * 3
+
+
+@ENGINES
+@pytest.mark.parametrize("start_row", [None, 0])  # an older engine sends all rows
+async def test_a_later_turn_asks_for_new_experts_and_keeps_those_that_made_the_earlier_tokens(job, engine, start_row):
+    generate = await job.start(engine=engine, routing=(3, 2))
+    job.start_row = start_row
+    first = await generate()
+    await job.publish(41, 8)
+    job.served = 8, 8
+    second = await generate(prompt=[1, 2, *first["token_ids"], 50, 51])
+    assert job.starts() == [0, 3]
+    np.testing.assert_array_equal(second["routed_experts"], [*experts(7, 0, 3), *experts(8, 3, 7)])
+
+
+@pytest.mark.parametrize(
+    ("session", "prompt", "start"),
+    [
+        ("a", [1, 2, 2, 9], 3),  # only the last token differs, which has no row
+        ("a", [1, 9, 2, 3, 4], 0),
+        ("a", [1, 2, 2], 0),
+        ("a", [1, 2], 0),
+        ("b", [1, 2, 2, 3, 4], 0),
+    ],
+)
+async def test_experts_are_reused_only_for_the_same_tokens_of_the_same_trajectory(job, session, prompt, start):
+    generate = await job.start(routing=(3, 2))
+    outputs = [await generate(), await generate(session, prompt)]
+    assert job.starts() == [0, start]
+    np.testing.assert_array_equal(outputs[1]["routed_experts"], experts(7, 0, len(prompt) + 1))
+
+
+async def test_a_finished_trajectory_leaves_no_experts_in_memory(job):
+    generate = await job.start(routing=(3, 2))
+    reference = weakref.ref((await generate())["routed_experts"])
+    assert reference() is None
+    np.testing.assert_array_equal((await generate(prompt=[1, 2, 2, 3]))["routed_experts"], experts(7, 0, 5))
+
+
+@pytest.mark.parametrize(
+    ("engine", "minimum", "unchecked"), [("vllm", "min_tokens", 0), ("sglang", "min_new_tokens", 16)]
+)
+@pytest.mark.parametrize("has_experts", [True, False])
+async def test_an_aborted_turn_continues_within_its_budget(job, engine, minimum, unchecked, has_experts):
+    generate = await job.start(engine=engine, routing=(3, 2), context=100, max_lag=2)
+    await job.publish(41, 8)
+    await job.publish(42, 9)
+    job.served, job.count = (9, 9), 100
+    job.next = [
+        {"reason": "abort", "count": 10 + unchecked, "served": (7, 7)},
+        {"reason": "abort", "count": 5 + unchecked, "served": (8, 8), "experts": has_experts},
+        {"reason": "abort", "count": 20, "served": (8, 8), "logprobs": False},
+    ]
+    output = await generate(logprobs=True, max_tokens=40, **{minimum: 12})
+    assert output["token_ids"] == list(range(2, 42))
+    assert output["log_probs"] == [-7.0] * 10 + [-8.0] * 5 + [-9.0] * 25
+    assert (steps(output), job.floors(), job.partial) == ((40, 42), [7, 7, 8, 8], ["true"] * 4)
+    assert [body.get("sampling_params", body)[minimum] for body in job.bodies] == [12, 2, 0, 0]
+    last = 16 if has_experts else 11
+    assert job.starts() == [0, 11, last, last]
+    rows = [*experts(7, 0, 11), *experts(8, 11, last), *experts(9, last, 41)]
+    np.testing.assert_array_equal(output["routed_experts"], rows)
+
+
+async def test_an_abort_at_the_token_limit_still_ends_in_a_finished_answer(job):
+    generate = await job.start()
+    job.next = [{"reason": "abort", "count": 6}]
+    assert (await generate())["token_ids"] == list(range(2, 8))
+    assert [body["max_tokens"] for body in job.bodies] == [6, 1]
+    assert job.bodies[0]["seed"] != job.bodies[1]["seed"]
+
+
+@pytest.mark.parametrize("sampling", [{"stop": ["</a>"]}, {"presence_penalty": 1}, {"seed": 0}, {"regex": "a+"}])
+async def test_a_turn_whose_sampling_depends_on_its_output_starts_again(job, sampling):
+    generate = await job.start()
+    job.next = [{"reason": "abort", "count": 3}]
+    assert (await generate(**sampling))["token_ids"] == [2, 3]
+    assert job.bodies[0] == job.bodies[1]
+    assert job.partial == ["false"] * 2
 
 
 async def test_requests_require_the_latest_step_and_report_an_update_during_generation(job):
@@ -124,14 +221,17 @@ async def test_a_step_is_published_once():
         ({"served": (6, 6)}, "versions 6 to 6"),
         ({"served": (7, 8)}, "version 8 of 'policy', which this job did not publish"),
         ({"experts": False}, "no routed experts"),
-        ({"reasons": ["abort"] * 10}, "aborted a request 10 times"),
+        ({"start_row": 1}, "routed experts for 2 tokens instead of 3"),
+        ({"logprobs": False}, "a logprob for each token"),
+        ({"served": None}, "no version labels"),
+        ({"reason": "abort", "count": 0}, "aborted a request 10 times"),
     ],
 )
 async def test_an_answer_that_would_mislead_the_trainer_is_an_error(job, state, text):
     generate = await job.start(routing=(3, 2))
     vars(job).update(state)
     with pytest.raises(RolloutError, match=text):
-        await generate()
+        await generate(logprobs=True)
 
 
 @pytest.mark.parametrize(

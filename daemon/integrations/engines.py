@@ -1,4 +1,4 @@
-"""Translate verl's token-in, token-out requests to the HTTP APIs of vLLM and SGLang."""
+"""Translate token-in, token-out requests to the HTTP APIs of vLLM and SGLang."""
 
 from __future__ import annotations
 
@@ -11,28 +11,38 @@ from typing import Any, ClassVar
 import msgspec
 import numpy as np
 
+Experts = np.ndarray[Any, Any]
+
 
 @dataclass(frozen=True)
 class Request:
-    """One turn. `sampling` has the names of vLLM's SamplingParams, without the token limit and `logprobs`."""
+    """One turn. `sampling` has the names of vLLM's SamplingParams, without the token limit and `logprobs`.
+
+    `routing` is (layers, experts per token) if routed experts are wanted, for the tokens from `experts_start` on.
+    """
 
     prompt_ids: list[int]
     sampling: Mapping[str, Any]
     max_tokens: int
     seed: int
     logprobs: bool
-    routed_experts: bool
+    routing: tuple[int, int] | None = None
+    experts_start: int = 0
 
 
 @dataclass(frozen=True)
 class Tokens:
-    """What an engine generated. `routed_experts` has the shape [prompt + output - 1, layers, experts per token]."""
+    """What an engine generated. `routed_experts` has the shape [tokens, layers, experts per token].
+
+    It has no row for the last token, which the model has not read.
+    """
 
     token_ids: list[int]
     log_probs: list[float] | None
-    routed_experts: np.ndarray[Any, Any] | None
+    routed_experts: Experts | None
     cached_tokens: int | None
-    aborted: bool
+    finish_reason: str | None
+    text: str | None
 
 
 class _VllmLogprobs(msgspec.Struct):
@@ -41,6 +51,7 @@ class _VllmLogprobs(msgspec.Struct):
 
 class _VllmChoice(msgspec.Struct):
     token_ids: list[int]
+    text: str | None = None
     finish_reason: str | None = None
     logprobs: _VllmLogprobs | None = None
     routed_experts: str | None = None
@@ -58,6 +69,7 @@ class VllmResponse(msgspec.Struct):
     """The answer of vLLM's /v1/completions."""
 
     PATH: ClassVar[str] = "/v1/completions"
+    UNCHECKED: ClassVar[int] = 0
 
     choices: tuple[_VllmChoice]
     usage: _VllmUsage | None = None
@@ -76,6 +88,7 @@ class VllmResponse(msgspec.Struct):
             "max_tokens": request.max_tokens,
             "logprobs": 0 if request.logprobs else None,
             "return_token_ids": True,
+            **({"routed_experts_prompt_start": request.experts_start} if request.experts_start else {}),
         }
 
     def tokens(self, _routing: tuple[int, int]) -> Tokens:
@@ -87,7 +100,8 @@ class VllmResponse(msgspec.Struct):
             choice.logprobs.token_logprobs if choice.logprobs else None,
             np.load(io.BytesIO(base64.b64decode(experts)), allow_pickle=False) if experts else None,
             details.cached_tokens if details else None,
-            choice.finish_reason == "abort",
+            choice.finish_reason,
+            choice.text,
         )
 
 
@@ -106,9 +120,15 @@ class SglangResponse(msgspec.Struct):
     """The answer of SGLang's /generate."""
 
     PATH: ClassVar[str] = "/generate"
+    UNCHECKED: ClassVar[int] = 16
+    """How many tokens at the end of an aborted answer may follow an end token.
+
+    SGLang does not look for one in the step that aborts, and a step of speculative decoding adds several tokens.
+    """
 
     meta_info: _SglangMeta
     output_ids: list[int] = []
+    text: str | None = None
 
     @staticmethod
     def body(request: Request) -> dict[str, Any]:
@@ -118,7 +138,8 @@ class SglangResponse(msgspec.Struct):
             "input_ids": request.prompt_ids,
             "sampling_params": sampling | {"max_new_tokens": request.max_tokens},
             "return_logprob": request.logprobs,
-            "return_routed_experts": request.routed_experts,
+            "return_routed_experts": request.routing is not None,
+            **({"routed_experts_start_len": request.experts_start} if request.experts_start else {}),
         }
 
     def tokens(self, routing: tuple[int, int]) -> Tokens:
@@ -131,5 +152,6 @@ class SglangResponse(msgspec.Struct):
             None if meta.output_token_logprobs is None else [each[0] for each in meta.output_token_logprobs],
             experts,
             meta.cached_tokens,
-            meta.finish_reason is not None and meta.finish_reason.type == "abort",
+            meta.finish_reason.type if meta.finish_reason else None,
+            self.text,
         )

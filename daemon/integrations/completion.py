@@ -1,0 +1,130 @@
+"""Complete one turn on the fleet. If its host is preempted, another continues from the tokens so far."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import numpy as np
+
+from .endpoint import Answer, Endpoint, RolloutError
+from .engines import Experts, Request, SglangResponse, Tokens, VllmResponse
+
+_ABORTS: Final = 10
+_MINIMA: Final = ("min_tokens", "min_new_tokens")
+_STATELESS: Final = frozenset(
+    {"temperature", "top_p", "top_k", "min_p", "logit_bias", "ignore_eos", "stop_token_ids", "skip_special_tokens"}
+)
+"""Sampling settings that act the same when generated tokens have become part of the prompt."""
+_NEUTRAL: Final = {"repetition_penalty": 1, "presence_penalty": 0, "frequency_penalty": 0, "stop": [], "n": 1}
+
+
+@dataclass(frozen=True)
+class Completer:
+    """Sends turns to an endpoint whose engines answer with `kind`. `model` is the served name, if one is needed."""
+
+    endpoint: Endpoint
+    kind: type[VllmResponse | SglangResponse]
+    model: str | None = None
+
+    async def complete(
+        self, session: str, request: Request, oldest: int, experts: Experts | None = None
+    ) -> Answer[Tokens]:
+        """Return a finished turn from version `oldest` or later ones. Raises RolloutError.
+
+        `experts` are the known routed experts of the prompt's first tokens. The engines are asked only for the rest,
+        and the answer has all. Its text is None if it was continued, because a part can end inside a character.
+        """
+        parts: list[Answer[Tokens]] = []
+        aborts = 0
+        while True:
+            request = replace(request, experts_start=0 if experts is None else len(experts))
+            answer = await self._ask(session, request, parts[-1].end if parts else oldest)
+            tokens = answer.body
+            if not answer.is_partial:
+                return _joined([*parts, answer], request, _all_experts(request, answer, experts))
+            # The last token always comes from an answer that says why the turn ended.
+            kept = min(len(tokens.token_ids) - self.kind.UNCHECKED, request.max_tokens - 1)
+            if kept <= 0 or _lacks_logprobs(request, tokens):
+                if (aborts := aborts + 1) == _ABORTS:
+                    problem = f"{answer.gateway} aborted a request {_ABORTS} times"
+                    raise RolloutError(problem, remedy="see the engine's log")
+                continue
+            if (found := _all_experts(request, answer, experts)) is not None:
+                experts = found[: len(request.prompt_ids) + kept - 1]
+            tokens = replace(tokens, token_ids=tokens.token_ids[:kept], log_probs=(tokens.log_probs or [])[:kept])
+            parts.append(replace(answer, body=tokens))
+            request, aborts = _continued(request, tokens.token_ids), 0
+
+    async def _ask(self, session: str, request: Request, oldest: int) -> Answer[Tokens]:
+        body = self.kind.body(request) | {"weight_version": {"min_version": oldest}}
+        body |= {"model": self.model} if self.model else {}
+        async with self.endpoint.connect() as connection:
+            partial = _can_continue(request.sampling)
+            answer = await connection.generate(self.kind.PATH, lambda: body, self.kind, session, partial=partial)
+        tokens = answer.body.tokens(request.routing or (1, 1))
+        answer.turn(len(tokens.token_ids), oldest, answer.end)
+        if _lacks_logprobs(request, tokens) and not answer.is_partial:
+            raise RolloutError(
+                f"{answer.gateway} did not return a logprob for each token", remedy="see the engine's log"
+            )
+        return Answer(tokens, answer.start, answer.end, answer.gateway, answer.is_partial)
+
+
+def _lacks_logprobs(request: Request, tokens: Tokens) -> bool:
+    return request.logprobs and len(tokens.log_probs or ()) != len(tokens.token_ids)
+
+
+def _can_continue(sampling: Mapping[str, Any]) -> bool:
+    """Stop strings, penalties, grammars and a fixed seed depend on where the output began, so such a turn restarts."""
+    return all(
+        name in _STATELESS or name in _MINIMA or value in (None, _NEUTRAL.get(name)) for name, value in sampling.items()
+    )
+
+
+def _continued(request: Request, ids: list[int]) -> Request:
+    """Return the request for the rest of a turn. With the same seed, it would reuse the first part's random numbers."""
+    minima = {name: max(0, request.sampling[name] - len(ids)) for name in _MINIMA if request.sampling.get(name)}
+    return replace(
+        request,
+        prompt_ids=request.prompt_ids + ids,
+        sampling={**request.sampling, **minima},
+        max_tokens=request.max_tokens - len(ids),
+        seed=secrets.randbits(63),
+    )
+
+
+def _all_experts(request: Request, answer: Answer[Tokens], known: Experts | None) -> Experts | None:
+    """Return the experts of the prompt and the answer. A partial answer may lack them; the next one then has them."""
+    if request.routing is None:
+        return None
+    new, total = answer.body.routed_experts, len(request.prompt_ids) + len(answer.body.token_ids) - 1
+    wanted = total - request.experts_start
+    if new is not None and len(new) in {wanted, total}:  # older engines ignore the start
+        return new if known is None else np.concatenate([known, new[len(new) - wanted :]])
+    if answer.is_partial:
+        return None
+    if new is None:
+        raise RolloutError(
+            f"{answer.gateway} returned no routed experts",
+            remedy="start every engine with --enable-return-routed-experts",
+        )
+    raise RolloutError(
+        f"{answer.gateway} returned routed experts for {len(new)} tokens instead of {wanted}",
+        remedy="see the engine's log",
+    )
+
+
+def _joined(parts: list[Answer[Tokens]], request: Request, experts: Experts | None) -> Answer[Tokens]:
+    first, last = parts[0], parts[-1]
+    tokens = Tokens(
+        [each for part in parts for each in part.body.token_ids],
+        [each for part in parts for each in part.body.log_probs or ()] if request.logprobs else None,
+        experts,
+        first.body.cached_tokens,
+        last.body.finish_reason,
+        last.body.text if len(parts) == 1 else None,
+    )
+    return Answer(tokens, first.start, last.end, last.gateway)
