@@ -19,6 +19,7 @@ class ContractVllm(ContractEngine):
     parallel = None
     """The data-parallel settings, if there are replicas."""
     device = "cpu"
+    extensible_cache = False
     sleeping = False
     workers = ()
     """The plugin's workers for each replica's two ranks, if the test installs them."""
@@ -36,6 +37,7 @@ class ContractVllm(ContractEngine):
         app.router.add_post("/update_weight_version", self.update_weight_version)
         app.router.add_get("/weight_info", self.weight_info)
         app.router.add_post("/reset_prefix_cache", self.reset_prefix_cache)
+        app.router.add_post("/reset_encoder_cache", self.reset_encoder_cache)
         app.router.add_post("/v1/load_lora_adapter", self.load_lora_adapter)
         app.router.add_get("/v1/models", self.models)
         app.router.add_post("/v1/completions", self.completions)
@@ -51,7 +53,8 @@ class ContractVllm(ContractEngine):
 
     async def server_info(self, request: web.Request) -> web.StreamResponse:
         if request.query.get("config_format") == "json":
-            return web.json_response({"vllm_config": {"parallel_config": self.parallel}})
+            cache = {"enable_extensible_kv_cache": self.extensible_cache}
+            return web.json_response({"vllm_config": {"parallel_config": self.parallel, "cache_config": cache}})
         return web.json_response({"vllm_config": f"quantization=None, device_config={self.device}"})
 
     async def world_size(self, request: web.Request) -> web.StreamResponse:
@@ -87,6 +90,8 @@ class ContractVllm(ContractEngine):
         if mode == "wait":
             await self.until(lambda: not self.running)
         self.paused = True
+        if request.query.get("clear_cache") != "false":
+            self.cache.clear()
         if mode == "abort":
             self.aborted += list(self.running)
         await self.tell()
@@ -142,7 +147,13 @@ class ContractVllm(ContractEngine):
     async def reset_prefix_cache(self, request: web.Request) -> web.StreamResponse:
         await self._body(request)
         held = self.running and request.query.get("reset_running_requests", "false") != "true"
+        if not held:
+            self.cache.clear()
         return web.json_response({"success": not held})
+
+    async def reset_encoder_cache(self, request: web.Request) -> web.StreamResponse:
+        await self._body(request)
+        return web.Response(status=404 if await self.fault(request.path) == "refuse" else 200)
 
     async def load_lora_adapter(self, request: web.Request) -> web.StreamResponse:
         body = await self._body(request)
