@@ -102,6 +102,7 @@ class Proxy:
         self._engine = engine
         self._gate = gate
         self._serving, self._attempts, self._monitor = mover.serving, mover.attempts, mover.monitor
+        self._health = mover.health
         self._followers = followers
         self._prefixes, self._pins = mover.switch.prefixes, RankPins()
         self._spawn = spawn
@@ -396,6 +397,8 @@ class Proxy:
             return await exchange.refuse(failure)
 
     async def _answer(self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
+        if upstream.status >= 500 and exchange.admission and (why := await self._health.diagnose()):
+            return await exchange.refuse(EngineUnavailableError(why))  # the engine's fault, so another may answer
         kind = upstream.headers.get("Content-Type", "").partition(";")[0].strip().lower()
         stamped = (
             exchange.versioned
@@ -435,6 +438,8 @@ class Proxy:
         try:
             async for chunk in upstream.content.iter_any():
                 exchange.heard_s = time.monotonic()
+                if chunk.startswith(b'data: {"error"'):
+                    self._health.suspect()
                 events = stamper.feed(chunk)
                 if events:
                     await response.write(self._renumber(exchange, exchange.restore_name(events)))
