@@ -97,6 +97,5 @@ class TestRanks:
         assert min([(await agent.turn())[0] for agent in agents]) >= 600
 
         for agent in agents:
-            agent.headers = HEADERS | {"X-Data-Parallel-Rank": "1", "X-Session-Id": agent.headers["X-Session-Id"]}
-            agent.fields = {"routed_dp_rank": 1} if agent.path == "/generate" else {}
+            agent.headers["X-Data-Parallel-Rank"] = "1"
         assert [(await agent.turn())[0] > 0 for agent in agents] == [False, True, False]

@@ -277,10 +277,9 @@ class Proxy:
             chosen = engine.chosen_rank(body, headers)
             if session if chosen is None else chosen in range(ranks):
                 rank = exchange.counts.enter_context(self._pins.running(session, ranks, chosen))
-                if chosen is None:
-                    selection = engine.select_rank(path, rank)
-                    body |= selection.fields
-                    exchange.added_headers = {**exchange.added_headers, **selection.headers}
+                selection = engine.select_rank(path, rank)  # a client may have named it where this route does not look
+                body |= selection.fields
+                exchange.added_headers = {**exchange.added_headers, **selection.headers}
         if self._prefixes.max_age and engine.has_media(body):
             exchange.counts.enter_context(self._prefixes.using_media())
         if began := {} if mixed else self._prefixes.weights(exchange.admission, session, body):

@@ -190,7 +190,7 @@ async def test_a_session_gets_a_rank_unless_its_client_chooses_one(serve, engine
     assert [await rank("a", {"X-Data-Parallel-Rank": each}) for each in ("1", "7", "x")] == ["1", "7", "x"]
     assert await rank("a") == "1"
     if engine.kind == "sglang":
-        for fields, expected in [({}, 1), ({"routed_dp_rank": 0}, 0), ({"data_parallel_rank": 0}, None)]:
+        for fields, expected in [({}, 1), ({"routed_dp_rank": 0}, 0), ({"data_parallel_rank": 1}, 1)]:
             await gateway.ask("/generate", {"text": "hi"} | fields, headers={"X-Session-Id": "b"})
             assert engine.generated[-1].get("routed_dp_rank") == expected
 
