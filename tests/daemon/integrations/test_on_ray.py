@@ -1,7 +1,7 @@
 """The verl and OpenRLHF hooks on a real Ray cluster, between a real head and rollout daemon. Run scripts/test_verl.
 
-verl's configuration, registry, worker groups and update manager are real. OpenRLHF needs CUDA to import, so its trainer
-is a stand-in, as are the inference engines of both.
+verl's configuration, registry, worker groups, agent loop and update manager are real. OpenRLHF's trainer is a stand-in
+here, as are the inference engines of both.
 """
 
 import asyncio
@@ -21,19 +21,31 @@ import pytest
 if not os.environ.get("PATCHSWARM_TEST_VERL"):
     pytest.skip("needs verl and Ray: run scripts/test_verl", allow_module_level=True)
 
+import aiohttp
 import hydra
+import msgspec
 import ray
+from demo_rl import verl_run, verl_tool  # noqa: F401 -- it registers a tool and a parser
 from ray_isolation import ray_environment
+from real_engines.models import write_model
 from support.hf_models import load, save_base, step, torch
+from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from transformers import AutoTokenizer
 from verl.checkpoint_engine.base import CheckpointEngineManager, CheckpointEngineRegistry, CheckpointEngineWorker
+from verl.experimental.agent_loop.agent_loop import DictConfigWrap, ToolListWrap
+from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
 from verl.single_controller.base import Worker
 from verl.single_controller.base.decorator import Dispatch, register
 from verl.single_controller.ray import RayClassWithInitArgs, RayResourcePool, RayWorkerGroup
+from verl.tools.function_tool import FUNCTION_TOOL_REGISTRY
 from verl.utils.config import omega_conf_to_dataclass
+from verl.utils.dataset.rl_dataset import RLHFDataset
 from verl.utils.import_utils import import_external_libs
-from verl.workers.rollout.replica import get_rollout_replica_class
+from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServerManager
+from verl.workers.rollout.replica import TokenOutput, get_rollout_replica_class
 
 from patchswarm import BadInputError, Publisher
+from patchswarm.daemon.integrations.engines import Request, VllmResponse
 from patchswarm.daemon.integrations.verl_backend import backend
 from patchswarm.integrations.openrlhf import publish_updates
 
@@ -91,6 +103,84 @@ def test_the_documented_commands_select_the_fleet_for_the_actor_only():
     assert (options.stream, options.endpoint) == ("policy", "10.0.0.5:8100")
     with pytest.raises(BadInputError, match="serves only the actor"):
         fleet_replica(is_teacher_model=True)
+
+
+class ResumingClient(FullyAsyncLLMServerClient):
+    """verl's own loop for aborted generations. Its server is the router instead of a Ray actor."""
+
+    async def _acquire_server(self, request_id, **_):
+        async def generate(prompt_ids, sampling_params, **_):
+            body = VllmResponse.body(Request(prompt_ids, {}, sampling_params["max_tokens"], 0, logprobs=True))
+            headers = {"X-Session-Id": request_id, "X-Patchswarm-Partial": "true"}
+            async with aiohttp.request("POST", self.url, json=body, headers=headers, raise_for_status=True) as response:
+                answer = await response.json()
+            tokens = msgspec.convert(answer, VllmResponse).tokens((1, 2))
+            fields = {name: getattr(tokens, name) for name in ("token_ids", "log_probs", "routed_experts")}
+            steps = {"global_steps": 39 + answer["weight_version_end"]}
+            return TokenOutput(**fields, stop_reason=tokens.finish_reason, extra_fields=steps)
+
+        return "router", SimpleNamespace(generate=SimpleNamespace(remote=generate))
+
+    def _release_server(self, *_, **__):
+        pass
+
+
+@pytest.mark.parametrize("whose", ["ours", "verls"])
+async def test_a_tool_agent_finishes_a_preempted_turn_on_another_host(cluster, stream, tmp_path, whose):
+    model = write_model(tmp_path / "model", moe=True)
+    async with routed_fleet(TokenVllm, {"grace_s": 0}, {"grace_s": 0}) as fleet:
+        rollout = "actor_rollout_ref.rollout"
+        overrides = f"""
+            actor_rollout_ref.model.path={model} {rollout}.enable_rollout_routing_replay=True
+            ++{rollout}.engine_kwargs.patchswarm={{stream:{stream},endpoint:{fleet.endpoint}}}
+            {rollout}.multi_turn.format=always {rollout}.multi_turn.max_assistant_turns=2
+        """.split()
+        config, replica = documented(*overrides, blocks=slice(2)), fleet_replica(*overrides)
+        await replica.launch_servers()
+        manager = SimpleNamespace(config=config, get_replicas=lambda: [replica])
+        client = LLMServerManager.get_client(manager, client_cls=FullyAsyncLLMServerClient)
+        if whose == "verls":
+            client = ResumingClient(config)
+            client.url = f"http://{fleet.endpoint}/v1/completions"
+        hosts, weights = [fleet.east, fleet.west], []
+
+        async def publish(number):
+            weights.append(fingerprint(embedding := torch.randn(4, 4).bfloat16()))
+            version = await asyncio.to_thread(fleet.publisher.publish, {"model.embed_tokens.weight": embedding})
+            await replica.ledger.begin.remote(number)
+            await replica.ledger.record.remote(number, version)
+            await replica.ledger.make_due.remote(number)
+            for each in hosts:
+                await each.gateway.at(version)
+
+        await publish(40)
+        await fleet.routed()
+        for each in hosts:
+            await each.engine.allow(12 + 5)
+        tokenizer = AutoTokenizer.from_pretrained(verl_run._chatml_tokenizer(model, tmp_path / "tokenizer"))
+        arguments = (DictConfigWrap(config), client, tokenizer, None, RLHFDataset, DictConfigWrap(config.data))
+        agent = ToolAgentLoop(*arguments, tools=ToolListWrap([FUNCTION_TOOL_REGISTRY["count_letters"]]))
+        prompt = [{"role": "user", "content": "Count."}]
+        running = asyncio.create_task(agent.run({"logprobs": True, "max_tokens": 12}, raw_prompt=prompt))
+        while all(each.engine.allowed for each in hosts):
+            assert not (await asyncio.wait([running], timeout=0.05))[0], running.result()
+        first, second = sorted(hosts, key=lambda each: each.engine.allowed)
+        await publish(41)
+        await first.gateway.stop()
+        batch = (await running).as_dict()
+
+    generated = batch["response_mask"].bool()
+    positions = len(batch["prompts"]) + generated.nonzero().flatten()
+    assert batch["responses"][generated].tolist() == (70 + positions % 20).tolist()
+    assert batch["rollout_log_probs"][generated].tolist() == [weights[0]] * (12 + 5) + [weights[1]] * 7
+    assert [batch["extra_fields"][f"{end}_global_steps"] for end in ("min", "max")] == [40, 41]
+    moved, end = int(positions[-8]), int(positions[-1])
+    ports = [first.engine.port % 2**15] * moved + [second.engine.port % 2**15] * 7
+    assert batch["routed_experts"][:, 0].tolist() == [*map(list, enumerate(ports)), [0, 0]]
+    requests = first.engine.generated + second.engine.generated
+    assert [(body["max_tokens"], len(body["prompt"])) for body in requests[1:]] == [(12, end - 11), (7, end - 6)]
+    starts = [body.get("routed_experts_prompt_start", 0) for body in requests]
+    assert starts == ([0, positions[11], moved] if whose == "ours" else [0, 0, 0])
 
 
 def test_a_failed_background_publish_ends_the_job(cluster):

@@ -9,7 +9,6 @@ import itertools
 import pickle
 import re
 import threading
-import zlib
 from collections import defaultdict
 from functools import cache, partial
 from pathlib import Path
@@ -17,18 +16,14 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
-from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.single import head_of, member_of, short_path, until
-from local_fleet import COMMAND, free_port
+from daemon.single import until
 from support.local_service import STREAM
+from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
 from support.trainer_head import tensors_of
 
-from daemon.gateway import host
-from patchswarm import BadInputError, Client, Publisher
-from patchswarm.daemon.errors import ConfigError
+from patchswarm import BadInputError, Publisher
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.integrations.endpoint import Answer
-from patchswarm.daemon.route.haproxy import find_haproxy
 from patchswarm.integrations import trl_async
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
 
@@ -42,25 +37,12 @@ CALL = '<c>{"name": "spell", "arguments": {"n": 1}}</c><|endoftext|>'
 RESULT = "tool:B<|endoftext|>assistant:"
 
 
-def fingerprint(embedding):
-    """Return a log-probability, exact in FP32, that identifies a version."""
-    return -5 - zlib.crc32(embedding.detach().bfloat16().view(torch.uint8).numpy()) % 2**20 / 2**20
-
-
-class ToolCallingVllm(ContractVllm):
+class ToolCallingVllm(TokenVllm):
     """Calls the tool until the conversation has as many results as the user's digit modulo 3, and then answers."""
 
     def __init__(self, tokenizer):
         super().__init__()
         self.tokenizer, self.has_aborted = tokenizer, False
-
-    async def collective_rpc(self, request):
-        body = await request.json()
-        if body["method"] != "reload_weights":
-            return await super().collective_rpc(request)
-        tensors = safetensors.load_file(Path(body["kwargs"]["weights_path"]) / "model.safetensors")
-        self.weights = fingerprint(tensors["model.embed_tokens.weight"])
-        return web.json_response({"results": [None, None]})
 
     async def completions(self, request):
         if not self.has_aborted:  # no trainer may take this for a whole turn
@@ -114,54 +96,12 @@ def model(tmp_path, monkeypatch):
 @pytest.fixture
 async def fleet(model, request):
     """A head, a router and two hosts. The parameter is how long west holds a request for a newer version."""
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
     tokenizer = transformers.AutoTokenizer.from_pretrained(model)
-    async with contextlib.AsyncExitStack() as stack:
-        root = stack.enter_context(short_path())
-        head = await stack.enter_async_context(head_of(root))
-        fleet = SimpleNamespace(endpoint=f"127.0.0.1:{free_port()}", tokenizer=tokenizer)
-        fleet.publisher = Publisher("qwen", client=Client(head.config.local.socket))
-        line = ("route", "--stream", "qwen", "--listen", fleet.endpoint, "--max-lag", "99", "--home", head.home.root)
-        route = await asyncio.create_subprocess_exec(COMMAND, *line, stderr=asyncio.subprocess.PIPE)
-        stack.push_async_callback(route.communicate)
-        stack.callback(route.terminate)
-        for name, patience_s in (("east", 1000), ("west", request.param)):
-            socket = (await stack.enter_async_context(member_of(head, root, name))).config.local.socket
-            engine = await stack.enter_async_context(ToolCallingVllm(tokenizer))
-            settings = {"engine_url": engine.url, "access": Access(token=TOKEN), "patience_s": patience_s}
-            gateway = await stack.enter_async_context(running_gateway(socket, settings))
-            address = gateway.url.removeprefix("http://")
-            setattr(fleet, name, SimpleNamespace(client=Client(socket), engine=engine, address=address))
-
-        async def routed():
-            for _ in range(2):
-                while b"gateway added" not in (entry := await route.stderr.readline()):
-                    assert entry
-
-        loop = asyncio.get_running_loop()
-        fleet.wait_routed = cache(lambda: asyncio.run_coroutine_threadsafe(routed(), loop).result(120))
+    gateways = [{"access": Access(token=TOKEN), "patience_s": patience_s} for patience_s in (1000, request.param)]
+    async with routed_fleet(partial(ToolCallingVllm, tokenizer), *gateways) as fleet:
+        loop, fleet.tokenizer = asyncio.get_running_loop(), tokenizer
+        fleet.wait_routed = cache(lambda: asyncio.run_coroutine_threadsafe(fleet.routed(), loop).result(120))
         yield fleet
-
-
-@contextlib.asynccontextmanager
-async def running_gateway(socket, settings):
-    """Run a gateway in its own task, because a fixture is entered and left by different ones."""
-    started, stop = asyncio.Future(), asyncio.Event()
-
-    async def serve():
-        async with host.gateway(socket, engine="vllm", **settings) as gateway:
-            started.set_result(gateway)
-            await stop.wait()
-
-    serving = asyncio.create_task(serve())
-    try:
-        yield await started
-    finally:
-        stop.set()
-        await serving
 
 
 def settings(tmp_path, **more):
