@@ -76,13 +76,13 @@ def test_tokens_are_judged_by_what_the_router_had_confirmed(sent_s, made_s, weig
     assert bool(found) == bool(broken)
 
 
-def test_each_kind_of_wrong_result_misses_its_target(tmp_path):
+def test_each_kind_of_wrong_result_misses_its_target():
     good = Exchange(200, stream([2], 2, 2, made_s=22), 1, sent_s=21)
     bad = [Exchange(200, stream([1], 2, 2, made_s=22), 1, sent_s=21), Exchange(HUNG, b"", 1)]
     sound = Record([Round(1, 0, {"host0": 29, "trainer": 40})], [good], JOURNAL, {"host0.engine": [86] * 3})
     broken = Record([Round(1, 0, {"host0": None, "trainer": 1})], bad, JOURNAL, {"host0.engine": [86] * 4 + [1]})
-    assert all(each.met for each in report(sound, tmp_path)[1])
-    assert not any(each.met for each in report(broken, tmp_path)[1])
+    assert all(each.met for each in report(sound)[1])
+    assert not any(each.met for each in report(broken)[1])
 
 
 @pytest.mark.parametrize("hosts", [2, 5])

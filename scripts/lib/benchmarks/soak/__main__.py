@@ -76,7 +76,7 @@ def _faults(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Run
         print(f"round {number}", *faults, sep="\n  ", flush=True)
 
     def run(root: Path) -> tuple[dict[str, Any], list[Target]]:
-        figures, targets = report(asyncio.run(rounds.play(root, schedule, seed, hosts, streams)), root)
+        figures, targets = report(asyncio.run(rounds.play(root, schedule, seed, hosts, streams)))
         listed = {number: [asdict(each) for each in faults] for number, faults in schedule.items()}
         return {"seed": seed, "hosts": hosts, "streams": streams, "schedule": listed} | figures, targets
 

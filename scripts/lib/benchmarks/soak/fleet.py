@@ -98,7 +98,7 @@ class Fleet:
         node = Node(self.root, f"host{number}-copy", "eu-west/b")
         engine, gateway = self._reserve(), self._reserve()
         async with self.processes["host's daemon", number].frozen():
-            shutil.copytree(self.root / f"host{number}", node.home, ignore=shutil.ignore_patterns("*.sock"))
+            shutil.copytree(self.root / f"host{number}", node.home, ignore=shutil.ignore_patterns("*.sock*"))
         async with contextlib.AsyncExitStack() as stack:
             await self._engine(stack, node, engine)
             await self._daemon(stack, node)

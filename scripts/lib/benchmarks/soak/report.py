@@ -6,39 +6,25 @@ import os
 import re
 import statistics
 from collections import Counter
-from pathlib import Path
 from typing import Any, Final
 
 from targets import Target
 
 from .engine import DEADLY_EXIT
 from .judge import Exchange, breach, judge
-from .rounds import RECOVERY_S, Record, clock
+from .rounds import RECOVERY_S, Record
 
 BACK_S: Final = 30.0
 DEADLY_RUNS: Final = 3
 """A request that was running when an engine died is repeated at most twice."""
-_SHOWN: Final = 10
 _ERROR_TYPE: Final = re.compile(rb'"type": ?"([A-Z]\w+)"|data: \{([A-Z]\w+)$')
 
 
-def report(record: Record, root: Path) -> tuple[dict[str, Any], list[Target]]:
-    """Print the figures, and return them with the targets. Every request gets a line in requests.log."""
-    outcomes: Counter[str] = Counter()
-    losses: Counter[str] = Counter()
-    problems, breaches = [], 0
-    with (root / "requests.log").open("w") as log:
-        for exchange in record.exchanges:
-            outcome, broken = judge(exchange), breach(exchange, record.journal)
-            outcomes[outcome] += 1
-            breaches += bool(broken)
-            if outcome == "lost":
-                losses[_cause(exchange)] += 1
-            when = f"{clock(exchange.sent_s)} to {clock(exchange.ended_s)}"
-            line = f"{when} {broken or outcome}: {exchange.status} {exchange.constraint} {exchange.body[-300:]!r}"
-            print(line, file=log)
-            if broken or outcome in {"wrong", "hung"}:
-                problems.append(line)
+def report(record: Record) -> tuple[dict[str, Any], list[Target]]:
+    """Print the figures, and return them with the targets."""
+    outcomes = Counter(map(judge, record.exchanges))
+    losses = Counter(_cause(each) for each in record.exchanges if judge(each) == "lost")
+    breaches = sum(bool(breach(each, record.journal)) for each in record.exchanges)
     times = [(name, back_s) for each in record.rounds for name, back_s in each.recovery_s.items()]
     hosts_s = [RECOVERY_S if back_s is None else back_s for name, back_s in times if name != "trainer"]
     trainer_s = [RECOVERY_S if back_s is None else back_s for name, back_s in times if name == "trainer"]
@@ -49,7 +35,7 @@ def report(record: Record, root: Path) -> tuple[dict[str, Any], list[Target]]:
     print(f"a host was back after {statistics.median(hosts_s):.1f} s in the median, and {max(hosts_s):.1f} s at most")
     print(f"the trainer had finished a new step after {max(trainer_s):.1f} s at most")
     print("exit codes of processes that ended by themselves:", record.exits or "none")
-    print(f"load average of the machine: {os.getloadavg()[0]:.1f}", *problems[:_SHOWN], sep="\n")
+    print(f"load average of the machine: {os.getloadavg()[0]:.1f}")
     targets = [
         Target("wrong labels", outcomes["wrong"], 0),
         Target("requests that ran against a confirmed pause or update", breaches, 0),
@@ -61,7 +47,7 @@ def report(record: Record, root: Path) -> tuple[dict[str, Any], list[Target]]:
     ]
     figures = {"outcomes": dict(outcomes), "losses": dict(losses), "steps": steps, "exits": record.exits}
     recovery = {each.number: each.recovery_s for each in record.rounds}
-    return figures | {"recovery_s": recovery, "problems": problems}, targets
+    return figures | {"recovery_s": recovery}, targets
 
 
 def _cause(exchange: Exchange) -> str:

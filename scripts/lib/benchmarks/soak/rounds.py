@@ -17,7 +17,7 @@ from local_fleet import CommandError
 from .clients import PATIENCE_S, Clients
 from .faults import Injector
 from .fleet import Fleet
-from .judge import Event, Exchange, judge
+from .judge import Event, Exchange, breach, judge
 from .relay import LOOPBACK
 from .schedule import Fault
 from .trainer import read_journal
@@ -27,6 +27,8 @@ RECOVERY_S: Final = 120.0
 _PAUSE_S: Final = 8.0
 """How long a fault waits for the trainer's pause, which another fault may prevent."""
 _POLL_S: Final = 0.1
+_SHOWN: Final = 3
+"""Wrong results that are printed for one round."""
 
 
 @dataclass
@@ -58,6 +60,7 @@ class _Player:
     def __init__(self, fleet: Fleet, session: aiohttp.ClientSession) -> None:
         self._fleet = fleet
         self._journal: list[Event] = []
+        self._logged = 0
         self.clients = Clients(session, f"http://{LOOPBACK}:{fleet.port}", self._latest)
         self._injector = Injector(fleet, self.clients)
 
@@ -98,6 +101,20 @@ class _Player:
         await self._until(lambda: all(each > healed_s for each in self.clients.sent_s.values()), 2 * PATIENCE_S)
         return played
 
+    def log(self, played: Round) -> None:
+        """Print how a round ended, and add its requests to requests.log."""
+        times = (f"{name} {'never' if s is None else f'{s:.1f} s'}" for name, s in played.recovery_s.items())
+        lines = [f"round {played.number} healed at {clock(played.healed_s)}; back after: {', '.join(times)}"]
+        with (self._fleet.root / "requests.log").open("a") as log:
+            for each in self.clients.exchanges[self._logged :]:
+                outcome, broken = judge(each), breach(each, self._journal)
+                line = f"{clock(each.sent_s)} to {clock(each.ended_s)} {broken or outcome}: {each.status} "
+                line += f"{each.constraint} {each.body[-300:]!r}"
+                print(line, file=log)
+                lines += [line] if broken or outcome in {"wrong", "hung"} else []
+        self._logged = len(self.clients.exchanges)
+        print(*lines[: 1 + _SHOWN], sep="\n  ", flush=True)
+
     async def _inject(self, fault: Fault) -> None:
         await asyncio.sleep(fault.at_s)
         if fault.in_pause:
@@ -108,12 +125,12 @@ class _Player:
             print(clock(began_s), "to", clock(time.monotonic()), fault, file=log)
 
     def _first_tokens(self, since_s: float) -> dict[str, float | None]:
-        """By host, when it began the first request that was sent since then and that it completed."""
+        """By host, when it began the first request that was sent since then and that it answered."""
         found: dict[str, float | None] = {f"host{number}": None for number in range(self._fleet.hosts)}
         for exchange in reversed(self.clients.exchanges):
             if exchange.ended_s < since_s:
                 break
-            if exchange.sent_s > since_s and judge(exchange) in {"exact", "covering"}:
+            if exchange.sent_s > since_s and exchange.tokens and judge(exchange) in {"exact", "covering", "aborted"}:
                 token = exchange.tokens[0]
                 found[token.host] = min(token.made_s, found.get(token.host) or token.made_s)
         return found
@@ -138,8 +155,7 @@ async def play(root: Path, schedule: Mapping[int, Sequence[Fault]], seed: int, h
             await player.warm_up(seed)
             for number, faults in schedule.items():
                 rounds.append(played := await player.play(number, faults))
-                times = (f"{name} {'never' if s is None else f'{s:.1f} s'}" for name, s in played.recovery_s.items())
-                print(f"round {number}, healed at {clock(played.healed_s)}; back after:", ", ".join(times), flush=True)
+                player.log(played)
                 if None in played.recovery_s.values():
                     break
             for client in clients:
