@@ -4,8 +4,9 @@ Invariant: only the gateway's own probes decide. A request that fails merely pro
 healthy engine out of service.
 
 vLLM's /health reads a flag. SGLang's generates a token if the engine is idle, which crashes an engine whose memory is
-being released. So SGLang is asked only while it has requests or is under suspicion. Its /health also answers 503 after
-20 s without output, as in a pause or in a long forward pass. So a slow failure counts only after the stall limit.
+being released, and caches a prefix without a version key. So SGLang is asked only while it has requests or is out of
+service. It also answers 503 after 20 s without output, as in a pause or in a long forward pass. So a slow failure
+counts only after the stall limit.
 
 Locking: none. A probe is abandoned when the engine is paused, loaded or stopped.
 """
@@ -37,6 +38,8 @@ class EngineHealth:
         self._context, self._engine, self._serving, self._pauses = context, context.engine, serving, pauses
         self._suspicion = asyncio.Event()
         self._judged = asyncio.Event()
+        self._waiting = 0
+        """The failed requests in `diagnose`. They have left the engine, but not the gate."""
 
     def suspect(self) -> None:
         """Probe the engine now, because a request has failed in it."""
@@ -46,8 +49,12 @@ class EngineHealth:
         """After the engine has failed a request, return what is wrong with the engine, or "" if nothing is found."""
         if not self._serving.unhealthy and self._may_probe:
             self.suspect()
-            with contextlib.suppress(TimeoutError):  # the token waits in a busy engine's queue
-                await asyncio.wait_for(self._judged.wait(), _PROMPT_S)
+            self._waiting += 1
+            try:
+                with contextlib.suppress(TimeoutError):  # the token waits in a busy engine's queue
+                    await asyncio.wait_for(self._judged.wait(), _PROMPT_S)
+            finally:
+                self._waiting -= 1
         return self._serving.unhealthy
 
     async def run(self) -> None:
@@ -58,7 +65,7 @@ class EngineHealth:
                 async with asyncio.timeout(max(context.watch_s, context.limits.stall_s / _PROBES)):
                     await self._suspicion.wait()
             is_suspect = self._suspicion.is_set() or bool(serving.unhealthy)
-            if self._may_probe and (is_suspect or context.gate.active or self._engine.name != "sglang"):
+            if self._may_probe and (is_suspect or self._may_ask_health):
                 verdict = await first(self._probe(is_suspect=is_suspect), self._until_interrupted())
                 if verdict is not None and self._may_probe:
                     serving.set_unhealthy(verdict)
@@ -73,6 +80,11 @@ class EngineHealth:
         is_loading = (update is not None and not update.draining) or self._context.limits.loading_s
         return not (is_loading or self._pauses.frozen or serving.suspended or serving.down)
 
+    @property
+    def _may_ask_health(self) -> bool:
+        is_busy = self._context.gate.active > self._waiting
+        return is_busy or self._engine.name != "sglang" or bool(self._serving.unhealthy)
+
     async def _until_interrupted(self) -> None:
         while self._may_probe:  # noqa: ASYNC110 -- five conditions, and no event for most
             await asyncio.sleep(self._context.watch_s)
@@ -80,7 +92,7 @@ class EngineHealth:
     async def _probe(self, *, is_suspect: bool) -> str | None:
         """Return what is wrong, "" if nothing is, or None if that remains unknown."""
         try:
-            problem = await self._ask_health(is_suspect=is_suspect)
+            problem = await self._ask_health(is_suspect=is_suspect) if self._may_ask_health else ""
             return problem or (await self._ask_for_token() if is_suspect else "")
         except EngineHungError:
             return None
