@@ -36,7 +36,6 @@ from .turns import Restart, Turns
 from .updater import Updater
 
 _log: Final = structlog.get_logger(__name__)
-_POLL_S: Final = 0.05
 _POSTPONED: Final = 256
 _TURN_S: Final = 10.0
 """How long a turn waits for the engine lock. After that, other engines may have taken its place, or failed."""
@@ -126,9 +125,7 @@ class SupervisedUpdater(Updater):
                 if time.monotonic() < until_s and (restart := self.turns.current()):
                     self.serving.take_down(f"version {restart.version.version} needs a restart: {restart.change}")
         _log.info("draining the engine", reason=self.serving.down, requests=self._gate.active)
-        until_s = time.monotonic() + self.switch.drain_s
-        while self._gate.active and time.monotonic() < until_s:  # noqa: ASYNC110 -- the gate has no event for it
-            await asyncio.sleep(_POLL_S)
+        await self._gate.drain(self.switch.drain_s)
         return self.serving.down
 
     @property

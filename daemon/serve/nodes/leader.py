@@ -230,10 +230,8 @@ class Leader(OtherNodes):
         while not (end := next(filter(None, map(self._end_of, self.seats)), None)):  # noqa: ASYNC110 -- as above
             await asyncio.sleep(_POLL_S)
         if any(seat.report and seat.report.leaving and seat.report.running for seat in self.seats):
-            gate, until_s = self._updater.context.gate, time.monotonic() + self._grace_s
             self._updater.serving.take_down(end.why)
-            while gate.active and time.monotonic() < until_s:  # noqa: ASYNC110 -- the gate has no event for it
-                await asyncio.sleep(_POLL_S)
+            await self._updater.context.gate.drain(self._grace_s)
         return end
 
     async def suspect(self) -> NodeEnd | None:

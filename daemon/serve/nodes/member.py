@@ -41,7 +41,7 @@ _log: Final = structlog.get_logger(__name__)
 _ANSWER_S: Final = 10.0
 _ANSWER_BYTES: Final = 16384
 _SAME_SETTINGS: Final = "give every node the same options, and the same storage.rebuild in its home's config.toml"
-_DRAINED_S: Final = 3.0
+_DRAINED_S: Final = 4.0
 """How much longer than the grace period the leader gets to order the stop."""
 
 
