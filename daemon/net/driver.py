@@ -159,7 +159,7 @@ class SwarmDriver:
         self._leaving = True
         self.swarm.downloader.hold_off(self._now() + 2 * LEAVE_S)
         self.swarm.downloader.uploader.stop()
-        self._record.stopped = not self.renewal.is_copied  # a copy of this home keeps running under the same ID
+        self._record.stopped = True
         self._announce_record()
         await self.peers.leave()
 
@@ -372,8 +372,8 @@ class SwarmDriver:
             case SiteFound(site):
                 self._record.site = site
                 self._announce_record()
-            case Rival(incarnation, serial):
-                self.renewal.rival(incarnation, serial)
+            case Rival(incarnation, serial, started_ms, stopped):
+                self.renewal.rival(incarnation, serial, started_ms=started_ms, stopped=stopped)
             case IndexHere(attempt):
                 self._spawn(self._open_index(attempt))
                 self._local(effect)

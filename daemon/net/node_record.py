@@ -8,7 +8,7 @@ import time
 from typing import Final
 
 from ...protocol.errors import ProtocolError
-from ...protocol.gossip.membership import FUTURE_S
+from ...protocol.gossip.membership import FUTURE_S, LIVELY_S
 from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, EngineState, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
@@ -47,7 +47,10 @@ class OwnRecord:
     def __init__(self, identity: Identity, catalog: Catalog, site: str, addresses: tuple[str, ...]) -> None:
         self._identity = identity
         self._issuer_proof = proof_of(identity)
-        self._incarnation = secrets.token_bytes(16)
+        self.incarnation = secrets.token_bytes(16)
+        self.started_ms = int(time.time() * 1000)
+        self.behind: int | None = None
+        """While another incarnation speaks for the node, the serial of its last record."""
         self._addresses = addresses
         self._heads: dict[str, Head] = {}
         self._slots: dict[str, Head] = {}
@@ -90,15 +93,15 @@ class OwnRecord:
         return abs(time.time() - time.monotonic() - self._clock_offset_s) > _CLOCK_STEP_S
 
     def sign(self) -> bytes:
-        """Return a signed NodeRecord that is newer than all earlier ones."""
+        """Return a signed NodeRecord that is newer than all earlier ones or, while `behind`, too old for any peer."""
         self._serial = _serial_after(self._serial)
         self._clock_offset_s = time.time() - time.monotonic()
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
         record = NodeRecord(
             own.node_public_key,
-            self._incarnation,
-            self._serial,
+            self.incarnation,
+            self._serial if self.behind is None else max(self.behind - LIVELY_S * _SERIALS_PER_START, 0),
             self.site,
             self._addresses,
             heads[:_MAX_HEADS],
@@ -116,6 +119,7 @@ class OwnRecord:
             on_demand=self.on_demand,
             slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
             engines=self.engines,
+            started_ms=self.started_ms,
         )
         return sign(record, own.node_key)
 

@@ -13,17 +13,18 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 from cryptography import x509
 
-from ...protocol.gossip.membership import REFRESH_S
 from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
+from ...protocol.swarm.effects import Rival
 from ...protocol.wire.messages import Message, Renew, Renewed
 from ..errors import DaemonError
 from . import ca, identity, issuers, tls
+from .copies import Copies, OwnRecord
 from .enrollment import check_issued
 from .identity import Identity
 
@@ -42,15 +43,6 @@ Tell = Callable[[int, Message], None]
 """Sends a message on the link with this number."""
 
 
-class _OwnRecord(Protocol):
-    """The part of this node's signed record that a renewal changes."""
-
-    membership: bytes
-
-    def supersede(self, serial: int) -> None:
-        """Make all future records newer than the one with this serial."""
-
-
 class CertificateRenewal:
     """Keeps the node's membership valid and detects copies of its home.
 
@@ -62,7 +54,7 @@ class CertificateRenewal:
         self,
         own: Identity,
         swarm: Swarm,
-        record: _OwnRecord,
+        record: OwnRecord,
         contexts: Sequence[ssl.SSLContext],
         tell: Tell,
         say_record: Callable[[], None],
@@ -82,19 +74,17 @@ class CertificateRenewal:
         self._taking = asyncio.Lock()  # several issuers may answer at once
         self._asked_s = 0.0
         self._issued: dict[bytes, float] = {}  # node -> when it last got a certificate
-        self._rivals: set[bytes] = set()
+        self.copies = Copies(record, say_record, lambda: swarm.disconnect("standing by", time.monotonic()))
         self.said_s = 0.0
         """When the record was last said."""
-
-        self.is_copied = False
-        """Whether another daemon runs with this node's keys: neither may publish, for they would contradict."""
 
     async def run(self) -> None:
         """Look after all of this until cancelled."""
         while True:
             now = dt.datetime.now(dt.UTC)
             self._swarm.set_unix_time(int(time.time()), time.monotonic())
-            if time.monotonic() - self.said_s > REFRESH_S:
+            self.copies.tick()
+            if time.monotonic() - self.said_s > self.copies.refresh_s:
                 self._say_record()
             if not 0 <= self._life(now) < RENEW_AT:
                 try:
@@ -108,16 +98,7 @@ class CertificateRenewal:
         now = dt.datetime.now(dt.UTC)
         if self._swarm.gossip.members.is_revoked(self._swarm.node):
             yield "this node was revoked: run 'patchswarm leave', then join again"
-        if self.is_copied:
-            yield (
-                "another daemon runs with this node's keys, from a copy of its home: neither publishes; stop one, "
-                "delete its home, and restart the other"
-            )
-        elif self._rivals:
-            yield (
-                "this home is older than what the fleet knew of its node: it was restored from a backup, or its clock "
-                "went back; it must fetch what it signed since then from peers"
-            )
+        yield from self.copies.problems()
         left = self._certificate.not_valid_after_utc - now
         if left <= dt.timedelta(0):
             yield "this node's certificate has expired: make a new home and join again"
@@ -143,21 +124,16 @@ class CertificateRenewal:
         begin, end = self._certificate.not_valid_before_utc, self._certificate.not_valid_after_utc
         return (now - begin) / (end - begin)
 
-    def rival(self, incarnation: bytes, serial: int) -> None:
-        """Take note that another life of this node was heard, later than this one.
+    @property
+    def is_copied(self) -> bool:
+        """Whether another daemon has run with this node's keys, so that neither may publish."""
+        return self.copies.is_copied
 
-        It may be over, and all that is left of it what it said: then it does not answer when it is outdone.
-        """
-        if self.is_copied:
-            return
-        if incarnation in self._rivals:
-            self.is_copied = True
-            _log.error("another daemon runs with the keys of this node: neither publishes")
-        else:
-            _log.warning("peers hold a newer record for this node ID: was its home restored, or copied?")
-        self._rivals.add(incarnation)
-        self._record.supersede(serial)
-        self._say_record()
+    def rival(self, incarnation: bytes, serial: int, *, started_ms: int = 0, stopped: bool = False) -> None:
+        """Take note of a record that another incarnation of this node has signed."""
+        newest = self._swarm.gossip.nodes.get(self._swarm.node)
+        is_newest = newest is None or serial >= newest.serial
+        self.copies.hear(Rival(incarnation, serial, started_ms, stopped), is_newest=is_newest)
 
     # -- ours -----------------------------------------------------------------------------------------------
 

@@ -189,6 +189,12 @@ class Swarm:
         self.downloader.peer_lost(peer, now_s)
         self.blocks.peer_lost(peer, now_s)
 
+    def disconnect(self, reason: str, now_s: float) -> None:
+        """Close all control connections. Dialing goes on."""
+        self._now_s = now_s
+        for peer in list(self.peers.values()):
+            self._hangup(peer, reason)
+
     def dial_failed(self, address: str, now_s: float) -> None:
         """Report that a `Dial` failed."""
         self._dialer.failed(address, now_s)
@@ -439,7 +445,7 @@ class Swarm:
     def _check_own_record(self, record: NodeRecord) -> None:
         """Emit `Rival` if a record with this node's key comes from another incarnation."""
         if self._incarnation and record.incarnation != self._incarnation:
-            self._effects.append(Rival(record.incarnation, record.serial))
+            self._effects.append(Rival(record.incarnation, record.serial, record.started_ms, record.stopped))
 
     def _learned(self, value: Learned, _: bytes) -> None:
         if isinstance(value, Revocation):

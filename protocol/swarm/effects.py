@@ -120,6 +120,8 @@ class Rival(msgspec.Struct, frozen=True):
 
     incarnation: bytes
     serial: int
+    started_ms: int = 0
+    stopped: bool = False
 
 
 Effect = (

@@ -165,6 +165,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The versions in the node's slots, for the streams whose head is pending."""
     engines: Annotated[tuple[EngineState, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
     """The engines that `patchswarm serve` runs on the node."""
+    started_ms: Counter = 0
+    """The Unix time at which this incarnation began. Of two that run at once, the earlier one speaks for the node."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:
