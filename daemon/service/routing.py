@@ -21,6 +21,8 @@ from .control_rights import controllers
 
 _POLL_S: Final = 0.25
 _TTL_S: Final = 10.0
+_LET_GO_S: Final = 1.0
+"""How long routers get to stop using their ports, when the daemon stops."""
 
 
 class Routing:
@@ -32,7 +34,7 @@ class Routing:
         self._driver = driver
         self._gateways = gateways
         self._changed = changed
-        self._dialer = TunnelDialer(driver, lambda: {} if self._is_stopping else gateways(), self._rights)
+        self._dialer = TunnelDialer(driver, gateways, self._rights)
         self._acceptor = TunnelAcceptor(driver.swarm.gossip)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}
@@ -50,6 +52,7 @@ class Routing:
                     for name in [name for name, at_s in self._expires_s.items() if at_s < time.monotonic()]:
                         self.remove(name)
                     self._acceptor.update({key: node for each in self._wanted.values() for key, node in each.items()})
+                    self._dialer.is_draining = self._is_stopping or self._driver.renewal.copies.stands_by
                     is_busy = self._dialer.update(tasks) or self._routers or self._acceptor.tunnels
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(_POLL_S if is_busy else 8 * _POLL_S):
@@ -63,12 +66,14 @@ class Routing:
 
     async def drain(self, grace_s: float) -> None:
         """Take no more connections into tunnels, and wait up to `grace_s` for the open ones to end."""
-        self._is_stopping = True
-        self._wanted.clear()
-        self._acceptor.update({})
-        deadline_s = time.monotonic() + grace_s
-        while time.monotonic() < deadline_s:
-            if all(each.is_idle for each in (*self._dialer.tunnels.values(), *self._acceptor.tunnels.values())):
+        self._is_stopping = self._acceptor.is_stopping = True
+        self.wake()
+        began_s = time.monotonic()
+        while time.monotonic() < began_s + grace_s:
+            if time.monotonic() > began_s + _LET_GO_S:
+                self._wanted.clear()
+            tunnels = (*self._dialer.tunnels.values(), *self._acceptor.tunnels.values())
+            if all(each.is_idle for each in tunnels) and not any(self._wanted.values()):
                 return
             await asyncio.sleep(0.05)
 
@@ -84,6 +89,9 @@ class Routing:
     async def put(self, name: str, router: RouterRegistration) -> Tunnels:
         """Register a router and open the ports that it asks for. Raises InvalidRequestError or UnavailableError."""
         if self._is_stopping:
+            if not router.tunnels:
+                self._wanted.pop(name, None)
+                self.wake()
             return Tunnels()
         if name not in self._routers and len(self._routers) >= MAX_ROUTING:
             raise InvalidRequestError(f"this node already has {MAX_ROUTING} routers", remedy="stop one of them")
@@ -98,7 +106,7 @@ class Routing:
             ports = await self._acceptor.open_ports(wanted)
         except OSError as error:
             raise UnavailableError(f"cannot open a loopback port for a tunnel: {reason(error)}") from None
-        return Tunnels(connected=[node.hex() for node in self._acceptor.tunnels], ports=ports)
+        return Tunnels(connected=[node.hex() for node in self._acceptor.connected()], ports=ports)
 
     def remove(self, name: str) -> None:
         """Forget a router."""

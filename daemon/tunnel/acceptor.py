@@ -1,10 +1,14 @@
-"""Accept hosts' tunnels on a router's node, and offer their gateways on loopback ports."""
+"""Accept hosts' tunnels on a router's node, and offer their gateways on loopback ports.
+
+A port outlives its tunnel for as long as a router asks for it, and holds new connections meanwhile. HAProxy would
+otherwise use up a request's attempts on closed ports, before the router has heard of the loss.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -13,65 +17,124 @@ import structlog
 from ...protocol.gossip.state import Gossip
 from ...protocol.ids import digest, short
 from ..pki.tls import Streams
-from .multiplexer import Tunnel
+from .multiplexer import MAX_STREAMS, Stream, Tunnel
 
 _log: Final = structlog.get_logger(__name__)
 
+ANSWER_S: Final = 2.0
+"""How long a host's tunnel has to answer a ping, before a second one of that host replaces it."""
 _BACKLOG: Final = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Port:
-    tunnel: Tunnel
-    server: asyncio.Server
+    node: bytes
+    server: asyncio.Server | None = None
+    held: set[Stream] = field(default_factory=set)
+
+    def notice(self, stream: Stream) -> None:
+        if stream.is_lost:
+            self.held.discard(stream)
+
+    def close(self) -> None:
+        if self.server is not None:
+            self.server.close()
+        while self.held:
+            self.held.pop().refuse()
 
 
 class TunnelAcceptor:
-    """The router's ends of the tunnels, one per host. Closing a port does not cut the connections that it accepted."""
+    """The router's ends of the tunnels, one per host. Closing a port does not cut the connections in a tunnel."""
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
         self._ports: dict[str, _Port] = {}
         self._opening = asyncio.Lock()
+        self._contested: set[bytes] = set()
+        """The hosts whose tunnel is being pinged because of a second one."""
+        self._doubled: set[bytes] = set()
+        """The hosts whose current tunnel has outlived a second one."""
         self.tunnels: dict[bytes, Tunnel] = {}
+        self.is_stopping = False
+        """Whether new connections are held, although their tunnels work."""
+
+    def connected(self) -> list[bytes]:
+        """Return the hosts whose tunnels take new connections."""
+        return [node for node, tunnel in self.tunnels.items() if tunnel.is_ready]
 
     async def accept(self, node_key: bytes, streams: Streams) -> None:
-        """Run a member's tunnel until it closes. It replaces an earlier one, which the member has given up."""
+        """Run a member's tunnel until it closes. It replaces an earlier one only if that no longer answers."""
         node = digest(node_key)
-        if not self._gossip.is_member(node):
+        try:
+            if self._gossip.is_member(node) and await self._make_room(node):
+                await self._run(node, Tunnel(streams))
+        finally:
             streams[1].transport.abort()
-            return
-        if earlier := self.tunnels.get(node):
+
+    async def _make_room(self, node: bytes) -> bool:
+        if node in self._contested:
+            return False
+        if (earlier := self.tunnels.get(node)) is None:
+            return True
+        self._contested.add(node)
+        try:
+            is_alive = await earlier.answers(ANSWER_S)
+        finally:
+            self._contested.remove(node)
+        if not is_alive:
             earlier.close("the host dialed again")
-        tunnel = self.tunnels[node] = Tunnel(streams)
+        elif node not in self._doubled:
+            self._doubled.add(node)
+            _log.warning("second tunnel refused: two daemons run from copies of one home", host=short(node))
+        return not is_alive
+
+    async def _run(self, node: bytes, tunnel: Tunnel) -> None:
+        self.tunnels[node], tunnel.on_ready = tunnel, partial(self._release, node)
         try:
             _log.info("tunnel opened", host=short(node))
             _log.info("tunnel closed", host=short(node), reason=await tunnel.run())
         finally:
+            self._doubled.discard(node)
             if self.tunnels.get(node) is tunnel:
                 del self.tunnels[node]
-            for gateway in [gateway for gateway, port in self._ports.items() if port.tunnel is tunnel]:
-                self._ports.pop(gateway).server.close()
+
+    def _ready(self, node: bytes) -> Tunnel | None:
+        tunnel = self.tunnels.get(node)
+        return tunnel if tunnel and tunnel.is_ready and not self.is_stopping else None
+
+    def _connect(self, gateway: str, port: _Port) -> asyncio.Protocol:
+        if tunnel := self._ready(port.node):
+            return tunnel.protocol(gateway)
+        stream = Stream(port.notice, gateway)
+        if self._ports.get(gateway) is port and len(port.held) < MAX_STREAMS:
+            port.held.add(stream)
+        else:
+            stream.refuse()
+        return stream
+
+    def _release(self, node: bytes) -> None:
+        if tunnel := self._ready(node):
+            for port in self._ports.values():
+                while port.held and port.node == node:
+                    tunnel.carry(port.held.pop())
 
     async def open_ports(self, gateways: Mapping[str, bytes]) -> dict[str, int]:
         """Return a port for each gateway whose host has a tunnel. `gateways` maps IDs to nodes. Raises OSError."""
         loop = asyncio.get_running_loop()
         async with self._opening:
             for gateway, node in gateways.items():
-                if gateway not in self._ports and (tunnel := self.tunnels.get(node)):
-                    server = await loop.create_server(
-                        partial(tunnel.protocol, gateway), "127.0.0.1", 0, backlog=_BACKLOG
-                    )
-                    if self.tunnels.get(node) is tunnel:
-                        self._ports[gateway] = _Port(tunnel, server)
-                    else:
-                        server.close()
-        return {key: port.server.sockets[0].getsockname()[1] for key, port in self._ports.items() if key in gateways}
+                if gateway not in self._ports and node in self.tunnels:
+                    port = _Port(node)
+                    connect = partial(self._connect, gateway, port)
+                    port.server = await loop.create_server(connect, "127.0.0.1", 0, backlog=_BACKLOG)
+                    self._ports[gateway] = port
+        ports = ((key, port.server) for key, port in self._ports.items() if key in gateways)
+        return {key: server.sockets[0].getsockname()[1] for key, server in ports if server}
 
     def update(self, wanted: Mapping[str, bytes]) -> None:
         """Close the ports of gateways that are not `wanted`, and the tunnels of former members."""
         for gateway in self._ports.keys() - wanted.keys():
-            self._ports.pop(gateway).server.close()
+            self._ports.pop(gateway).close()
         for node, tunnel in self.tunnels.items():
             if not self._gossip.is_member(node):
                 tunnel.close("its membership ended")

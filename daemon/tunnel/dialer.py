@@ -16,6 +16,7 @@ from ...protocol.ids import digest, short
 from ..net.driver import SwarmDriver
 from ..pki import tls
 from ..runtime.threads import cancellable
+from .answers import is_frozen
 from .multiplexer import Tunnel
 
 _log: Final = structlog.get_logger(__name__)
@@ -23,6 +24,7 @@ _log: Final = structlog.get_logger(__name__)
 MAX_ROUTERS: Final = 32
 _FIRST_RETRY_S: Final = 0.25
 _LAST_RETRY_S: Final = 8.0
+_PROBE_S: Final = 2.0
 
 Rights = Mapping[bytes, Callable[[frozenset[str]], bool]]
 """By node, whether it may control a gateway that follows these streams."""
@@ -50,7 +52,12 @@ class TunnelDialer:
     ) -> None:
         self._driver = driver
         self._gossip = driver.swarm.gossip
-        self._gateways = gateways
+        self._registered = gateways
+        self._addresses_of: dict[str, tuple[str, int]] = {}
+        """The addresses of the gateways that tunnels have led to, for as long as they have connections."""
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self.is_draining = False
+        """Whether the tunnels take no new connections, and close when the open ones have ended."""
         self._rights = rights
         self._entitled: Rights = {}
         self._trusted: dict[bytes, set[frozenset[str]]] = {}
@@ -67,8 +74,10 @@ class TunnelDialer:
         routers = (node for node, record in nodes.items() if not streams.isdisjoint(record.routing))
         wanted = {node for node in routers if node != self._driver.node}
         self._entitled = self._rights() if wanted or self._tasks else {}
+        self._watch_unregistered(tasks)
         for node in list(self._tasks):
-            tunnel = self.tunnels.get(node)
+            if tunnel := self.tunnels.get(node):
+                tunnel.set_draining(self.is_draining)
             if tunnel and not all(self._has_right(node, each) for each in self._trusted.get(node, ())):
                 tunnel.close("its right to control generation ended")  # open connections would keep it
             if not self._gossip.is_member(node) or (node not in wanted and (tunnel is None or tunnel.is_idle)):
@@ -78,6 +87,25 @@ class TunnelDialer:
         for node in new[: MAX_ROUTERS - len(self._tasks)]:
             self._tasks[node] = tasks.create_task(self._keep(node))
         return bool(streams or self._tasks)
+
+    def _gateways(self) -> Mapping[str, LocalGateway]:
+        return {} if self.is_draining else self._registered()
+
+    def _watch_unregistered(self, tasks: asyncio.TaskGroup) -> None:
+        """A router cannot reach a gateway that has left the registry, and so cannot tell whether it has frozen."""
+        self._probes = {gateway: task for gateway, task in self._probes.items() if not task.done()}
+        for gateway in self._addresses_of.keys() - self._gateways().keys() - self._probes.keys():
+            if any(gateway in tunnel.carries() for tunnel in self.tunnels.values()):
+                self._probes[gateway] = tasks.create_task(self._probe(gateway))
+            else:
+                del self._addresses_of[gateway]
+
+    async def _probe(self, gateway: str) -> None:
+        if await is_frozen(*self._addresses_of[gateway]):
+            _log.warning("gateway frozen, so its requests are cut", port=self._addresses_of[gateway][1])
+            for tunnel in self.tunnels.values():
+                tunnel.cut(gateway)
+        await asyncio.sleep(_PROBE_S)
 
     async def _keep(self, node: bytes) -> None:
         failures = 0
@@ -134,6 +162,7 @@ class TunnelDialer:
         local, record = self._gateways().get(gateway), self._gossip.nodes.get(node)
         if local is None or record is None or local.streams.isdisjoint(record.routing):
             return None
+        self._addresses_of[gateway] = local.address
         if not self._has_right(node, local.streams):
             return local.address[0], local.guest_port or local.address[1]
         self._trusted.setdefault(node, set()).add(local.streams)

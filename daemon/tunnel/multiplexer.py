@@ -3,6 +3,9 @@
 The router's side is the HTTP/2 client, although the host dialed. Bytes pass unchanged, so a gateway's own TLS and
 token apply end to end. A stream's window reopens only as its local socket takes the data, and the connection's window
 reopens at once, so a slow reader stalls only its own stream. There is no half-close: RST_STREAM follows the last byte.
+
+A connection that does not reach its gateway gets a 503, by which the router knows that the request has not run. A TLS
+client takes that for a failed handshake. A host that wants no more connections sets its limit on streams to 0.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooMa
 from h2.settings import SettingCodes, Settings
 
 from ..pki.tls import Streams
+from .answers import no_gateway
 
 MAX_STREAMS: Final = 8192
 WINDOW_BYTES: Final = 256 * 1024
@@ -35,6 +39,7 @@ _BATCH_BYTES: Final = 64 * 1024
 _FRAME_BYTES: Final = 16 * 1024
 _MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
 """Only replies to a peer that sends without reading can pile up this far."""
+_REFUSAL: Final = no_gateway("the tunnel cannot reach the gateway")
 
 Locate = Callable[[str], tuple[str, int] | None]
 """Returns the local address of the gateway with this ID, or None if the other side may not connect to it."""
@@ -60,11 +65,11 @@ class _Connection(H2Connection):
         return self._opened % 64 == 0
 
 
-class _Stream(asyncio.Protocol):
+class Stream(asyncio.Protocol):
     """One local socket. Its callbacks only note what happened and call `notify`."""
 
-    def __init__(self, notify: Callable[[_Stream], None], gateway: str, number: int = 0) -> None:
-        self._notify = notify
+    def __init__(self, notify: Callable[[Stream], None], gateway: str, number: int = 0) -> None:
+        self.notify = notify
         self.gateway = gateway
         self.number = number
         """The HTTP/2 stream ID; 0 until the stream is opened."""
@@ -72,39 +77,57 @@ class _Stream(asyncio.Protocol):
         self.outgoing = bytearray()
         self.unacknowledged = 0
         self.is_due = self.is_full = self.is_lost = self.is_reset = False
+        self.is_accepted = False
+        """Whether the host has taken the stream. Only the router's end knows."""
         self._early = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send what has arrived early, unless the router has abandoned the request."""
         self.transport = cast("asyncio.Transport", transport)
-        if self.is_reset:
+        if self.is_reset and self.number:
             self.transport.abort()
             return
         self.transport.write(bytes(self._early))
         self._early.clear()
-        self._notify(self)
+        if self.is_reset:
+            self.transport.close()
+        else:
+            self.notify(self)
 
     def data_received(self, data: bytes) -> None:
+        """Keep up to a batch for the tunnel."""
         self.outgoing += data
         if len(self.outgoing) >= _BATCH_BYTES and self.transport is not None:
             self.transport.pause_reading()
-        self._notify(self)
+        self.notify(self)
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Note that the socket has closed."""
         self.is_lost = True
-        self._notify(self)
+        self.notify(self)
 
     def pause_writing(self) -> None:
+        """Keep the stream's window shut."""
         self.is_full = True
 
     def resume_writing(self) -> None:
+        """Let the stream's window reopen."""
         self.is_full = False
-        self._notify(self)
+        self.notify(self)
 
     def deliver(self, data: bytes) -> None:
+        """Pass bytes from the tunnel to the socket."""
         if self.transport is None:
             self._early += data
         elif not self.transport.is_closing():
             self.transport.write(data)
+
+    def refuse(self) -> None:
+        """Answer a router's connection that has not reached the gateway, and close it."""
+        self.is_reset = True
+        self.deliver(_REFUSAL)
+        if self.transport is not None:
+            self.transport.close()
 
 
 class Tunnel:
@@ -123,13 +146,17 @@ class Tunnel:
                 SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
             },
         )
-        self._streams: set[_Stream] = set()
-        self._by_number: dict[int, _Stream] = {}
-        self._due: deque[_Stream] = deque()
+        self._streams: set[Stream] = set()
+        self._by_number: dict[int, Stream] = {}
+        self._due: deque[Stream] = deque()
         self._wake = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
         self._heard_s = time.monotonic()
+        self._heard = asyncio.Event()
         self._reason = ""
+        self._is_draining = False
+        self.on_ready: Callable[[], None] = lambda: None
+        """Called when `is_ready` may have become true."""
         self.was_answered = False
         """Whether the other end has sent anything, and so has accepted the tunnel."""
 
@@ -138,18 +165,59 @@ class Tunnel:
         """Whether no connection is being carried."""
         return not self._streams
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the host takes new connections."""
+        return self.was_answered and not self._reason and self._h2.remote_settings.max_concurrent_streams > 0
+
     def protocol(self, gateway: str) -> asyncio.Protocol:
         """Return the protocol for a local connection that is to reach the gateway with this ID."""
-        stream = _Stream(self._notify, gateway)
-        stream.is_reset = bool(self._reason) or len(self._streams) >= MAX_STREAMS
-        if not stream.is_reset:
-            self._streams.add(stream)
+        stream = Stream(self._notify, gateway)
+        self.carry(stream)
         return stream
+
+    def carry(self, stream: Stream) -> None:
+        """Take over a local connection of which nothing has been sent."""
+        if self._reason or len(self._streams) >= MAX_STREAMS:
+            stream.refuse()
+            return
+        self._streams.add(stream)
+        stream.notify = self._notify
+        if stream.transport is not None:
+            self._notify(stream)
+
+    def set_draining(self, is_draining: bool) -> None:
+        """Tell the router whether this host wants no more connections. Open ones go on."""
+        if is_draining != self._is_draining and self.was_answered and not self._reason:
+            self._is_draining = is_draining
+            self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 0 if is_draining else MAX_STREAMS})
+            self._wake.set()
+
+    def carries(self) -> set[str]:
+        """Return the IDs of the gateways that have open connections."""
+        return {stream.gateway for stream in self._streams}
+
+    def cut(self, gateway: str) -> None:
+        """Break the connections to one gateway."""
+        for stream in self._streams:
+            if stream.gateway == gateway and stream.transport is not None:
+                stream.transport.abort()
+
+    async def answers(self, within_s: float) -> bool:
+        """Ping the other end, and return whether anything arrives in time."""
+        if not self._reason:
+            self._heard.clear()
+            self._h2.ping(bytes(8))
+            self._wake.set()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._heard.wait(), within_s)
+        return self._heard.is_set() and not self._reason
 
     def close(self, reason: str) -> None:
         """Cut the tunnel and every connection in it."""
         self._reason = self._reason or reason
         self._writer.transport.abort()
+        self._heard.set()
 
     async def run(self) -> str:
         """Carry connections until the tunnel closes, and return why it did."""
@@ -169,9 +237,11 @@ class Tunnel:
         finally:
             self.close("stopping")
             for stream in self._streams:
-                stream.is_reset = True
-                if stream.transport is not None:
+                if self._is_router and not stream.number:
+                    stream.refuse()
+                elif stream.transport is not None:
                     stream.transport.abort()
+                stream.is_reset = True
             self._streams.clear()
         return self._reason
 
@@ -193,6 +263,7 @@ class Tunnel:
     async def _receive(self) -> None:
         while data := await self._reader.read(_BATCH_BYTES):
             self._heard_s, self.was_answered = time.monotonic(), True
+            self._heard.set()
             for event in self._h2.receive_data(data):
                 self._handle(event)
             if (window := self._h2.inbound_flow_control_window) < _CONNECTION_WINDOW_BYTES // 2:
@@ -208,6 +279,8 @@ class Tunnel:
                 stream.unacknowledged += event.flow_controlled_length
                 if stream.unacknowledged >= WINDOW_BYTES // 4:
                     self._notify(stream)
+            case events.ResponseReceived() if stream:
+                stream.is_accepted = True
             case events.StreamReset() if stream:
                 self._end(stream)
             case events.WindowUpdated() if stream:
@@ -215,6 +288,7 @@ class Tunnel:
             case events.WindowUpdated(stream_id=0) | events.RemoteSettingsChanged():
                 for each in self._by_number.values():
                     self._notify(each)
+                self.on_ready()
             case events.RequestReceived():
                 with contextlib.suppress(StreamClosedError, StreamIDTooLowError):  # reset later in the same read
                     self._accept(event.stream_id, dict(event.headers).get(b":authority", b"").decode("latin-1"))
@@ -227,23 +301,25 @@ class Tunnel:
             self._h2.reset_stream(number)
             return
         self._h2.send_headers(number, [(b":status", b"200")])
-        stream = self._by_number[number] = _Stream(self._notify, gateway, number)
+        stream = self._by_number[number] = Stream(self._notify, gateway, number)
         self._streams.add(stream)
         self._tasks.create_task(_connect(stream, *address))
 
-    def _end(self, stream: _Stream) -> None:
+    def _end(self, stream: Stream) -> None:
         """Forget a stream's number. It counts as carried until its socket has taken the last byte."""
         self._by_number.pop(stream.number, None)
         stream.is_reset = True
         if stream.is_lost:
             self._streams.discard(stream)
+        elif self._is_router and not stream.is_accepted:
+            stream.refuse()
         elif stream.transport is not None:
             # A response is delivered to its end. The rest of an abandoned request is not.
             (stream.transport.close if self._is_router else stream.transport.abort)()
 
     # -- from local sockets to the tunnel -------------------------------------------------------------------
 
-    def _notify(self, stream: _Stream) -> None:
+    def _notify(self, stream: Stream) -> None:
         if not (stream.is_due or self._reason):
             stream.is_due = True
             self._due.append(stream)
@@ -266,7 +342,7 @@ class Tunnel:
             self._flush()
             await self._writer.drain()
 
-    def _advance(self, stream: _Stream) -> int:
+    def _advance(self, stream: Stream) -> int:
         """Open, acknowledge, send or reset, as the stream needs. Returns the number of bytes sent."""
         if stream.is_reset or (stream.is_lost and (self._is_router or not stream.outgoing)):
             if stream.number and not stream.is_reset:
@@ -292,8 +368,9 @@ class Tunnel:
         return size
 
 
-async def _connect(stream: _Stream, host: str, port: int) -> None:
+async def _connect(stream: Stream, host: str, port: int) -> None:
     try:
         await asyncio.get_running_loop().create_connection(lambda: stream, host, port)
     except OSError as error:
+        stream.outgoing += _REFUSAL
         stream.connection_lost(error)

@@ -93,15 +93,15 @@ async def test_a_client_that_leaves_closes_only_its_connection_to_the_gateway(li
 @pytest.mark.parametrize("name", ["unknown", "dead"])
 async def test_a_gateway_that_is_not_offered_or_does_not_listen_ends_only_that_connection(link, name):
     reader, _ = await link.dial(name)
-    assert await reader.read() == b""
+    assert await reader.read() == multiplexer._REFUSAL
     await link.connect()
 
 
-async def test_connections_beyond_the_limit_are_closed(link, monkeypatch):
+async def test_connections_beyond_the_limit_are_refused(link, monkeypatch):
     monkeypatch.setattr(multiplexer, "MAX_STREAMS", 1)
     await link.connect()
     reader, _ = await link.dial()
-    assert await reader.read() == b""
+    assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
 
 
 @pytest.fixture

@@ -1,0 +1,185 @@
+"""Carry requests through two outages that HAProxy cannot handle alone: lost tunnels, and a frozen gateway.
+
+While no gateway is up, HAProxy sends requests to its backup server `redial`, which is a port of this process. It holds
+them for as long as a lost tunnel may come back, and then answers 503, so that HAProxy makes their next attempt.
+
+A frozen gateway's kernel keeps its connections alive, so its requests would never end. They are cut, and HAProxy
+repeats those whose response had not begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import csv
+import time
+from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from ..client.fleet import Tunnels
+from ..runtime.threads import first
+from ..tunnel.answers import is_frozen, no_gateway
+from .config import API_BACKEND, BACKEND
+from .haproxy import Haproxy, RouterError
+from .workers import Gateway
+
+_log: Final = structlog.get_logger(__name__)
+
+WAIT_S: Final = 40.0
+"""How long a lost tunnel is waited for. A daemon that restarts first gives its requests 25 s."""
+_SETTLE_S: Final = 2.0
+"""How long the first host that is back waits for the others, so that it does not get all of their requests."""
+_UNLISTED_S: Final = 3.0
+"""How long a gateway may be missing from the fleet's list, as it is after its daemon has started."""
+_LOOK_S: Final = 1.0
+_REDIAL: Final = f"{BACKEND}/redial"
+_NO_GATEWAY: Final = no_gateway("no gateway is ready: see patchswarm fleet")
+
+
+@dataclass(slots=True)
+class _Tunneled:
+    """When a gateway last worked through a tunnel, and when it was last listed as ready."""
+
+    worked_s: float
+    listed_s: float
+
+
+class Outages:
+    """Call `note` after every sync, inside `watching`."""
+
+    def __init__(self) -> None:
+        self._tunneled: dict[str, _Tunneled] = {}
+        self._down_s = 0.0
+        """When no gateway last worked."""
+        self.is_waiting = False
+        """Whether requests should wait for a lost tunnel."""
+        self._noted = asyncio.Event()
+        self._held: set[asyncio.Task[None]] = set()
+
+    def note(self, gateways: Collection[Gateway], tunnels: Tunnels | None) -> None:
+        """Take the selector's view, and the daemon's answer, which is None if the daemon is down."""
+        now_s, connected = time.monotonic(), set(tunnels.connected if tunnels else ())
+        works = False
+        for gateway in (each for each in gateways if each.listed):
+            paths = [each for each in gateway.working if gateway.node in connected or not each.tunnel]
+            works |= bool(paths)
+            if any(each.tunnel for each in paths):
+                self._tunneled[gateway.id] = _Tunneled(now_s, now_s)
+            elif paths:
+                self._tunneled.pop(gateway.id, None)
+            elif gateway.ready and (known := self._tunneled.get(gateway.id)):
+                known.listed_s = now_s
+        self._tunneled = {
+            key: each
+            for key, each in self._tunneled.items()
+            if now_s < min(each.worked_s + WAIT_S, each.listed_s + _UNLISTED_S)
+        }
+        self._down_s = self._down_s if works else now_s
+        is_awaited = any(each.worked_s < now_s for each in self._tunneled.values())
+        self.is_waiting = is_awaited and now_s < self._down_s + _SETTLE_S
+        self._noted.set()
+        self._noted = asyncio.Event()
+
+    @contextlib.asynccontextmanager
+    async def watching(self, router: Haproxy) -> AsyncIterator[None]:
+        """Hold requests and cut frozen ones while the context lasts. Held requests then get their 503."""
+        server = await asyncio.start_server(self._hold, "127.0.0.1", 0, backlog=65535)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                own = [
+                    tasks.create_task(self._keep_server(router, server.sockets[0].getsockname()[1])),
+                    tasks.create_task(_cut_frozen(router)),
+                ]
+                yield
+                for task in own:
+                    task.cancel()
+        except* RouterError as errors:
+            raise errors.exceptions[0] from None
+        finally:
+            with contextlib.suppress(RouterError, TimeoutError):
+                await asyncio.wait_for(_send(router, f"disable server {_REDIAL}"), _LOOK_S)
+            server.close()
+            self.is_waiting = False
+            self._noted.set()
+            await asyncio.gather(*self._held, return_exceptions=True)
+
+    async def _keep_server(self, router: Haproxy, port: int) -> None:
+        """Repeat the commands, because HAProxy may be reloaded. One whose configuration is older refuses them."""
+        was_wanted, due_s = False, 0.0
+        while True:
+            if bool(self._tunneled) != was_wanted or (was_wanted and time.monotonic() > due_s):
+                was_wanted, due_s = bool(self._tunneled), time.monotonic() + _LOOK_S
+                change = f"set server {_REDIAL} addr 127.0.0.1 port {port:d}; enable" if was_wanted else "disable"
+                with contextlib.suppress(RouterError):
+                    await _send(router, f"{change} server {_REDIAL}")
+            await self._noted.wait()
+
+    async def _hold(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._held.add(task)
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            try:
+                await first(self._until_over(), _discard(reader))
+                writer.write(_NO_GATEWAY)
+            finally:
+                self._held.remove(task)
+
+    async def _until_over(self) -> None:
+        """HAProxy may know of a loss before the selector does, so the first answer needs a fresh view."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                await self._noted.wait()
+                while self.is_waiting:
+                    await self._noted.wait()
+
+
+async def _discard(reader: asyncio.StreamReader) -> None:
+    """Read until the client has gone. HAProxy has its own copy of the request."""
+    while await reader.read(65536):
+        pass
+
+
+async def _cut_frozen(router: Haproxy) -> None:
+    """Probe each server that has requests while it is out of the list or its check is under way."""
+    probed: set[str] = set()
+
+    async def probe(server: str, host: str, port: int) -> None:
+        with contextlib.suppress(RouterError):
+            if await is_frozen(host, port):
+                _log.warning("gateway frozen, so its requests are sent elsewhere", server=server)
+                await _send(router, f"set server {server} health down; shutdown sessions server {server}")
+        probed.remove(server)
+
+    async with asyncio.TaskGroup() as tasks:
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            with contextlib.suppress(RouterError):
+                for server, (host, port) in _suspects(await _send(router, "show stat -1 4 -1")).items():
+                    if server not in probed:
+                        probed.add(server)
+                        tasks.create_task(probe(server, host, port))
+
+
+def _suspects(statistics: str) -> dict[str, tuple[str, int]]:
+    """Return addresses by BACKEND/SERVER. One gateway can be a server of the same name in several backends."""
+    rows = [row for row in csv.DictReader(statistics.splitlines()) if row["# pxname"].startswith(BACKEND)]
+    doubtful = {
+        row["svname"]
+        for row in rows
+        if row["# pxname"] == BACKEND and (row["status"] != "UP" or row["check_status"].startswith("*"))
+    }
+    suspects = {}
+    for row in rows:
+        server, (host, _, port) = f"{row['# pxname']}/{row['svname']}", row["addr"].rpartition(":")
+        is_gateway = row["svname"] in doubtful and row["# pxname"] != API_BACKEND and server != _REDIAL
+        if is_gateway and int(row["scur"]) and port.isdecimal():
+            suspects[server] = host.strip("[]"), int(port)
+    return suspects
+
+
+async def _send(router: Haproxy, command: str) -> str:
+    return await router._send(command)  # noqa: SLF001

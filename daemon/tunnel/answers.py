@@ -1,0 +1,30 @@
+"""Answer for a gateway that a request did not reach, and find out whether one still answers at all."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
+
+FROZEN_S: Final = 30.0
+"""A gateway that answers nothing for this long has frozen. A burst of requests slows one down for less."""
+
+
+def no_gateway(message: str) -> bytes:
+    """Return a whole HTTP response with the router's 503 `NoGateway`."""
+    body = msgspec.json.encode({"error": {"type": "NoGateway", "message": message, "code": 503, "retryable": True}})
+    head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nRetry-After: 1\r\nConnection: close"
+    return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+
+
+async def is_frozen(host: str, port: int) -> bool:
+    """Return whether a server lets a health check wait for FROZEN_S. One with TLS shows life by hanging up."""
+    with contextlib.suppress(OSError):
+        async with asyncio.timeout(FROZEN_S) as limit:
+            reader, writer = await asyncio.open_connection(host, port)
+            with contextlib.closing(writer):
+                writer.write(b"GET /health HTTP/1.0\r\n\r\n")
+                await reader.read(1)
+    return limit.expired()
