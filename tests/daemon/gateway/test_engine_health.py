@@ -1,0 +1,168 @@
+"""An engine that cannot generate is out of service until it can. A bad request, a queue or a pause is no such fault."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import web
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.single import until
+
+from daemon.gateway import host
+from patchswarm.daemon.gateway.update.checks import engine_health
+
+COMPLETE = "/v1/completions"
+
+
+def ailing(base):
+    """Return an engine with a /health. The prompt "poison" earns a 500 even when it is healthy."""
+
+    class Ailing(base):
+        def __init__(self):
+            super().__init__()
+            self.ills = SimpleNamespace(health=200, health_s=0.0, requests=200, frozen=False)
+            self.checks = 0
+
+        def routes(self, app):
+            @web.middleware
+            async def ail(request, handler):
+                await until(lambda: not self.ills.frozen, 60)
+                if request.path == "/health":
+                    self.checks += 1
+                    await asyncio.sleep(self.ills.health_s)
+                    return web.Response(status=self.ills.health)
+                if request.path in {COMPLETE, "/generate"}:
+                    status = 500 if "poison" in await request.text() else self.ills.requests
+                    if status != 200 and (await request.json()).get("stream"):
+                        return web.Response(text='data: {"error": {"code": 500}}\n\n', content_type="text/event-stream")
+                    if status != 200:
+                        return web.json_response({"error": {"message": "CUDA error"}}, status=status)
+                return await handler(request)
+
+            super().routes(app)
+            app.middlewares.append(ail)
+
+    return Ailing()
+
+
+@pytest.fixture(params=[ContractVllm, ContractSglang], ids=["vllm", "sglang"])
+async def engine(request):
+    async with ailing(request.param) as running:
+        yield running
+
+
+@pytest.fixture
+async def gateway(open_gateway, node, engine):
+    await node.commit(1)
+    running = await open_gateway(engine)
+    await running.at(1)
+    return running
+
+
+async def hold_request(gateway, engine):
+    await engine.allow(0)
+    request = asyncio.create_task(gateway.generate(COMPLETE))
+    await engine.until(lambda: engine.running)
+    return request
+
+
+async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gateway, engine):
+    request = await hold_request(gateway, engine)
+    engine.ills.health, gateway.updater.limits.stall_s = 503, 0.5
+    gateway.updater.health.suspect()  # the next regular probe was timed by the longer limit
+    await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
+    assert (await request).json()["error"]["type"] == "EngineUnavailable"
+    assert (await gateway.ask("/health?held=ok")).status == 503
+    engine.ills.health = 200
+    await engine.allow(None)
+    assert len((await gateway.until(lambda status: status.ready)).moves) == 1
+    assert (await gateway.generate(COMPLETE)).status == 200
+
+
+async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(open_gateway, node, engine):
+    await node.commit(1)
+    gateway = await open_gateway(engine, stall_timeout_s=1.0)
+    await gateway.at(1)
+    engine.ills.health = 503
+    if engine.kind == "sglang":
+        await asyncio.sleep(0.25)
+        assert not engine.checks
+        request = await hold_request(gateway, engine)
+    await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
+    if engine.kind == "sglang":
+        await engine.allow(None)
+        await request
+
+
+@pytest.mark.parametrize(("health", "stream"), [(200, False), (200, True), (500, False)])
+async def test_an_engine_that_fails_every_request_is_out_from_the_first_and_still_updated(
+    gateway, node, engine, health, stream
+):
+    engine.ills.health, engine.ills.requests, gateway.updater.limits.stall_s = health, 500, 2.0
+    first = await gateway.generate(COMPLETE, stream=stream)
+    assert first.status == (200 if stream else 503)
+    (fault,) = (await gateway.until(lambda status: status.faults)).faults
+    assert ("cannot generate one token" in fault and "CUDA error" in fault) or (health, engine.kind) == (500, "vllm")
+    await node.commit(2)
+    assert not (await gateway.at(2)).ready
+    engine.ills.health = engine.ills.requests = 200
+    await gateway.until(lambda status: status.ready)
+    assert (await gateway.generate(COMPLETE)).json()["weight_version"] == "2"
+
+
+async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_if_it_is_busy(
+    gateway, engine, monkeypatch
+):
+    answers = await asyncio.gather(*(gateway.generate(COMPLETE, prompt="poison") for _ in range(20)))
+    assert {(each.status, each.json()["error"]["message"]) for each in answers} == {(500, "CUDA error")}
+    assert engine.generated
+    monkeypatch.setattr(engine_health, "_PROMPT_S", 0.05)
+    request = await hold_request(gateway, engine)
+    assert (await gateway.generate(COMPLETE, prompt="poison")).status == 500
+    assert gateway.status.ready
+    await engine.allow(None)
+    assert (await request).status == 200
+
+
+@pytest.mark.parametrize("why", ["a pause", "a load", "a long forward pass"])
+async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node, engine, why, monkeypatch):
+    monkeypatch.setattr(engine_health, "_PROMPT_S", 0.01)
+    updater, verdicts = gateway.updater, []
+    monkeypatch.setattr(updater.serving, "set_unhealthy", verdicts.append)
+    request = await hold_request(gateway, engine)
+    engine.ills.health, engine.ills.health_s = 503, 0.05
+    updater.health.suspect()
+    await until(lambda: engine.checks)
+    if why == "a pause":
+        await updater.pauses.freeze(retract=False)
+    elif why == "a load":
+        engine.faults = {"/collective_rpc": ["wait"], "/update_weights_from_disk": ["wait"]}
+        await node.commit(2)
+        await until(lambda: updater.limits.loading_s)
+    if why == "a long forward pass":
+        await until(lambda: engine.checks > 2)
+    else:
+        engine.ills.health_s, engine_health._PROMPT_S = 0.0, 5.0
+        assert await updater.health.diagnose() == ""
+        await asyncio.sleep(0.2)
+    assert not any(verdicts)
+    engine.go_on.set()
+    request.cancel()
+
+
+@pytest.mark.parametrize("kind", ["vllm", "openai"])
+async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(local, node, kind):
+    await node.commit(1)
+    async with (
+        ailing(ContractVllm) as engine,
+        host.gateway(local[1], engine=kind, engine_url=engine.url, stall_timeout_s=0.5) as gateway,
+    ):
+        await until(lambda: not gateway.updater.context.gate.blocked)
+        request = await hold_request(gateway, engine)
+        engine.ills.frozen = True
+        assert "(--stall-timeout)" in (await request).json()["error"]["message"]
+        engine.ills.frozen = False
+        await engine.allow(None)
+        await until(lambda: not gateway.updater.context.gate.blocked)
+        assert (await gateway.generate(COMPLETE)).status == 200
