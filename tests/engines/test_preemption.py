@@ -183,7 +183,7 @@ async def test_a_gateway_and_a_daemon_are_stopped_and_killed(machine, started):
 
 def partial_requests(kind):
     """Return long requests on every route that can return a partial result."""
-    openai = probe(max_tokens=900, return_token_ids=True)
+    openai = probe(max_tokens=900)
     chat = {name: value for name, value in openai.items() if name != "prompt"}
     requests = [
         ("/v1/completions", openai),
