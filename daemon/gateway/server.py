@@ -43,6 +43,7 @@ from .proxy.control_right import ControlRight
 from .proxy.generation_control import GenerationControl
 from .proxy.guard import EngineKey, addressed_to, guard
 from .proxy.partial_results import PartialResults
+from .proxy.pause_state import PauseFile
 from .proxy.proxy import Proxy
 from .proxy.router_stop import router_stop
 from .proxy.trainer_numbers import TrainerNumbers
@@ -197,7 +198,8 @@ async def serve_gateway(
             listeners.append(stack.enter_context(listening(_tunnel_host(listener), 0)))
             guest_port = listeners[1].getsockname()[1]
             right = ControlRight(client, config.streams, config.access, guest_port)
-            role = await _leader(config, client, gate, right, stack, updater_type)
+            saved = PauseFile(client.socket, f"gateway {listener.getsockname()[:2]} {config.streams}")
+            role = await _leader(config, client, gate, right, saved, stack, updater_type)
         runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
@@ -248,6 +250,7 @@ async def _leader(
     client: AsyncClient,
     gate: AdmissionGate,
     right: ControlRight,
+    saved: PauseFile,
     stack: contextlib.AsyncExitStack,
     updater_type: type[Updater],
 ) -> _Role:
@@ -320,6 +323,7 @@ async def _leader(
     )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
+        app.middlewares.append(control.converge(right, saved, app[_HEALTH_HEADERS]))
         tasks.create_task(control.run())
         UpdateCalls(gate, followers, updater.limits, control, lambda: updater.serving.delay).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)

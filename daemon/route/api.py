@@ -6,7 +6,7 @@ the only worker, and repeats each control call on the gateways that it knows at 
 
 from __future__ import annotations
 
-import time
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +25,7 @@ from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics
 from .fan_out import FanOut, Replies, Target
+from .fleet_pause import FleetPause
 
 __all__ = ["PATHS", "FleetApi", "Target"]
 
@@ -43,8 +44,6 @@ PATHS: Final = (
 """The paths that are served here, besides those below /workers/."""
 
 _WORKER_ID: Final = "patchswarm"
-_PAUSE_S: Final = 300.0
-"""How long a pause lasts if the gateways do not say."""
 
 
 class _Registration(msgspec.Struct):
@@ -53,9 +52,8 @@ class _Registration(msgspec.Struct):
 
 
 class _Answer(msgspec.Struct):
-    """A gateway's answer to a pause or an update. Older releases send only `version`."""
+    """A gateway's answer to an update. Older releases send only `version`."""
 
-    timeout_s: float = _PAUSE_S
     asked: str = ""
     stream: str | None = None
     epoch: int | None = None
@@ -82,27 +80,19 @@ class FleetApi:
         self._resync = resync
         self._stream = stream
         self._scheme = "https" if tls else "http"
-        self._fan_out = FanOut(gateways, ca_file, caller or Caller(stream))
+        caller = caller or Caller(stream)
+        self._fan_out = FanOut(gateways, ca_file, caller)
+        self._pause = FleetPause(gateways, self._fan_out, caller)
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
         self._updated: frozenset[str] = frozenset()
         """The gateways that confirmed it, which they do before the fleet's reports show it."""
         self._previous: dict[str, str] = {}
         """The header that names that call."""
-        self._holding: frozenset[str] | None = None
-        """The gateways that confirmed the pause, while the fleet is paused."""
-        self._unresumed: set[str] = set()
-        """The gateways that were told to pause, and have not confirmed a resume."""
-        self._pause_s = _PAUSE_S
-        self._expires_s = 0.0
-        self._updating = 0
 
     def admits(self, gateway: str, serving: Order | None) -> bool:
         """Return whether a gateway may get requests, given the version that the fleet reports for it."""
-        self._expire_pause()
-        if self._holding is None and gateway in self._unresumed:
-            return False
-        if self._holding is not None and gateway not in self._holding:
+        if not self._pause.admits(gateway):
             return False
         return self._floor is None or gateway in self._updated or (serving is not None and serving >= self._floor)
 
@@ -110,15 +100,10 @@ class FleetApi:
         """Have the gateways end the requests that carry this secret's tag."""
         await self._fan_out.check_all({SECRET_HEADER: secret})
 
-    def _expire_pause(self) -> None:
-        if not self._updating and time.monotonic() >= self._expires_s:  # the gateways have resumed by themselves
-            self._holding = None
-            self._unresumed.clear()
-
     def application(self) -> web.Application:
         """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""
         app = web.Application(middlewares=[_answer_errors])
-        app.cleanup_ctx.append(self._fan_out.lifetime)
+        app.cleanup_ctx.extend((self._fan_out.lifetime, self._pause.lifetime))
         app.router.add_get("/workers", self._workers)
         app.router.add_get("/workers/{id:.+}", self._worker)
         app.router.add_get("/list_workers", self._urls)
@@ -130,7 +115,7 @@ class FleetApi:
         app.router.add_get("/v1/loads", self._loads)
         for path in ("/metrics", "/engine_metrics"):
             app.router.add_get(path, self._metrics)
-        for paths, handler in (PAUSES, self._pause), (RESUMES, self._resume), (UPDATES, self._update):
+        for paths, handler in (PAUSES + RESUMES, self._pause_or_resume), (UPDATES, self._update):
             for path in paths:
                 app.router.add_post(path, handler)
         for path in _BROADCASTS:
@@ -215,37 +200,21 @@ class FleetApi:
     async def _broadcast(self, request: web.Request) -> web.Response:
         return (await self._fan_out.command(request)).response()
 
-    async def _pause(self, request: web.Request) -> web.Response:
-        replies = await self._fan_out.command(request)
+    async def _pause_or_resume(self, request: web.Request) -> web.Response:
+        replies = await self._pause.command(request, self._floor, pause=request.path in PAUSES)
         if replies.accepted:
-            answers = (reply.decode(_Answer) or _Answer() for reply in replies.accepted.values())
-            self._pause_s = min(answer.timeout_s for answer in answers)
-            self._expires_s = time.monotonic() + self._pause_s
-            self._holding = frozenset(replies.accepted)
-            self._unresumed |= replies.accepted.keys() | replies.silent
-            await self._resync()
-        return replies.response()
-
-    async def _resume(self, request: web.Request) -> web.Response:
-        headers = {"X-Weight-Version-Min": str(self._floor[1])} if self._floor else {}
-        replies = await self._fan_out.command(request, headers)
-        if replies.accepted:
-            self._holding = None
-            self._unresumed -= replies.accepted.keys()
             await self._resync()
         return replies.response()
 
     async def _update(self, request: web.Request) -> web.Response:
         """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer."""
-        self._expire_pause()
-        self._updating += 1
-        replies = Replies(request.path)
+        replies, renewing = Replies(request.path), asyncio.create_task(self._pause.keep_renewed())
         try:
             replies = await self._fan_out.update(request, self._previous, self._confirmed)
         finally:
-            self._updating -= 1
-            if self._unresumed and not replies.is_denied:  # the gateways have not renewed their pause then
-                self._expires_s = time.monotonic() + self._pause_s
+            renewing.cancel()
+            if not replies.is_denied:  # the gateways have not renewed their pause then
+                self._pause.renew(self._confirmed(replies))
         if (floor := self._confirmed(replies)) is not None:
             self._floor, self._updated = floor, frozenset(replies.accepted)
             asked = (next(iter(replies.accepted.values())).decode(_Answer) or _Answer()).asked

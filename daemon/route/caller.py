@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ...protocol.wire.control import ControlCall, encode_call
+from ...protocol.errors import SignatureError
+from ...protocol.wire.control import ControlCall, PauseState, encode_call, encode_pause, verify_pause
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
 from ..gateway.access import CALL_HEADER, CLUSTER_HEADER, NODE_HEADER, STREAM_HEADER
+from ..gateway.proxy.control_right import keys_of
+from ..gateway.proxy.pause_state import PAUSE_HEADER
+
+_ASK_S: Final = 2.0
 
 
 class Caller:
@@ -18,6 +27,9 @@ class Caller:
         self.node = node
         self.cluster = ""
         self.signed_key = b""
+        self.daemon: AsyncClient | None = None
+        self.pause = ""
+        """The record of the trainer's last pause or resume."""
         self._key = Ed25519PrivateKey.generate()
 
     @property
@@ -28,7 +40,12 @@ class Caller:
     @property
     def headers(self) -> dict[str, str]:
         """The headers of every request."""
-        named = {STREAM_HEADER: self.stream, CLUSTER_HEADER: self.cluster, NODE_HEADER: self.node}
+        named = {
+            STREAM_HEADER: self.stream,
+            CLUSTER_HEADER: self.cluster,
+            NODE_HEADER: self.node,
+            PAUSE_HEADER: self.pause,
+        }
         return {name: value for name, value in named.items() if value}
 
     def sign(self, host: str, request: bytes) -> dict[str, str]:
@@ -37,3 +54,18 @@ class Caller:
             return {}
         call = ControlCall(self.signed_key, bytes.fromhex(host), request, secrets.token_bytes(16))
         return {CALL_HEADER: encode_call(call, self._key)}
+
+    def sign_pause(self, state: PauseState) -> str:
+        """Return the record of a state."""
+        return encode_pause(state, self._key)
+
+    async def verify_pause(self, record: str) -> PauseState:
+        """Return the state in a record if its router has the right for this stream. Raises ProtocolError."""
+        if self.daemon is None:
+            raise SignatureError("there is no daemon to ask")
+        try:
+            async with asyncio.timeout(_ASK_S):
+                known = await self.daemon._controllers()  # noqa: SLF001
+        except (LocalError, TimeoutError) as error:
+            raise SignatureError(f"the daemon does not say who has the right: {error}") from None
+        return verify_pause(record, keys_of(each for each in known.controllers if each.controls({self.stream})))

@@ -7,7 +7,7 @@ import math
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -21,6 +21,7 @@ from ...protocol.wire.control import request_digest
 from ..config.units import format_address
 from ..gateway.access import CREDENTIALS
 from ..gateway.errors import GatewayError
+from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .workers import Worker
@@ -65,6 +66,8 @@ class Reply:
     status: int
     content_type: str
     body: bytes
+    pause: str = ""
+    """The gateway's pause record, in the answer to a health check."""
 
     @property
     def ok(self) -> bool:
@@ -186,7 +189,12 @@ class FanOut:
             tasks = [group.create_task(ask(name)) for name in targets]
             while pending and (now_s := time.monotonic()) < deadline_s:
                 known, floor = self._gateways(), confirmed(replies)
-                awaited = {name: known[name] for name in pending if name in known}
+                # One that has begun to get requests since the call began must not prolong it.
+                awaited = {
+                    name: known[name] if targets[name].listed else replace(known[name], listed=False)
+                    for name in pending
+                    if name in known
+                }
                 if replies.accepted or replies.refused:
                     if now_s >= began_s + unlisted_s:
                         awaited = {name: each for name, each in awaited.items() if each.listed or not replies.accepted}
@@ -207,8 +215,15 @@ class FanOut:
 
     async def check_all(self, headers: Mapping[str, str]) -> None:
         """Send every gateway a health check with these headers."""
-        workers = [each.worker for each in self._gateways().values()]
-        await asyncio.gather(*(self._exchange(worker, "GET", "/health", headers, b"") for worker in workers))
+        await asyncio.gather(*(self.check(each, headers) for each in self._gateways().values()))
+
+    async def check(self, target: Target, headers: Mapping[str, str]) -> Reply | None:
+        """Send one gateway a health check. Return None if it does not answer."""
+        return await self._exchange(target.worker, "GET", "/health", headers, b"")
+
+    async def repeat(self, target: Target, request: web.Request, headers: Mapping[str, str]) -> Reply | None:
+        """Send one gateway an earlier command again. Return None if it does not answer."""
+        return await self._send(target, request, request.raw_path, headers)
 
     async def _send(self, target: Target, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
         headers = {name: request.headers[name] for name in (*CREDENTIALS, "Content-Type") if name in request.headers}
@@ -237,7 +252,9 @@ class FanOut:
                     body += chunk
                     if len(body) > _MAX_REPLY_BYTES:
                         return None
-                return Reply(response.status, response.content_type, bytes(body))
+                return Reply(
+                    response.status, response.content_type, bytes(body), response.headers.get(PAUSE_HEADER, "")
+                )
         except (aiohttp.ClientError, OSError):
             return None
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import enrollment
-from patchswarm.protocol.wire.control import ControlCall, RouterKey, request_digest
+from patchswarm.protocol.wire.control import ControlCall, PauseState, RouterKey, request_digest
 from patchswarm.protocol.wire.data_frames import HEADER_BYTES, DataFrameCodec, encode_preamble, preamble_lane
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY, ChunkSealer, index_entries
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
@@ -265,6 +265,9 @@ EXAMPLES: dict[str, Example] = {
     "signed-router-key": signed(ROUTER_KEY, NODE),
     "signed-control-call": signed(
         ControlCall(sign(ROUTER_KEY, NODE), named("host"), request_digest("POST", "/pause", b"{}"), ATTEMPT), PUBLISHER
+    ),
+    "signed-pause-state": signed(
+        PauseState(sign(ROUTER_KEY, NODE), "qwen", "retract", 1_800_000_000_000, 1_800_000_000_250, (1, 7)), PUBLISHER
     ),
     "signed-opening": signed(OPENING, PUBLISHER),
     "signed-page": signed(PAGE, PUBLISHER),

@@ -146,7 +146,7 @@ async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_sto
         other = asyncio.create_task(site.gateway.generate())
         await site.engine.until(lambda: len(site.engine.running) == 2)
         await syncer.api.end_requests(syncer.secret)
-        assert b"the router stopped" in await own.read()
+        assert ((await own.read()).strip(), len(site.engine.aborted)) == (b"data: [DONE]", 1)  # a partial result
     await site.engine.allow(None)
     assert (await other).json()["meta_info"]["finish_reason"]["type"] == "length"
 

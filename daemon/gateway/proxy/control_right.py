@@ -17,14 +17,14 @@ import contextlib
 import ipaddress
 import re
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import structlog
 from aiohttp import web
 
 from ....protocol.errors import ProtocolError
-from ....protocol.wire.control import request_digest, verify_call
+from ....protocol.wire.control import PauseState, request_digest, verify_call, verify_pause
 from ...client.aio_client import AsyncClient
 from ...client.errors import LocalError, UnknownRouteError
 from ...client.fleet import Controller, Controllers
@@ -120,6 +120,15 @@ class ControlRight:
             remedy=allow if is_entitled else f"{remedy} if that node advertises {peer}, or {allow}",
         )
 
+    async def check_pause(self, record: str) -> PauseState:
+        """Return the state in a record if a router with the right signed it for this gateway. Raises ProtocolError."""
+        if self._known is None and not self._is_daemon_old:
+            await self.refresh()
+        if verify_pause(record, keys_of(self._entitled.values())).stream not in self._streams:
+            raise ProtocolError("it is for another stream")
+        await self.refresh()  # only now, so that a forgery costs the daemon nothing
+        return verify_pause(record, keys_of(self._entitled.values()))
+
     def trusts(self, request: web.Request) -> bool:
         """Return whether an unsigned request comes from a place that has the right, according to the last list."""
         if self._is_guest(request) or not request.remote:
@@ -143,7 +152,7 @@ class ControlRight:
         return is_unentitled or request.get_extra_info("sockname", ("", self._guest_port))[1] == self._guest_port
 
     async def _check_signed(self, request: web.Request, host: str) -> None:
-        nodes = {bytes.fromhex(node): (each.key, each.serial) for node, each in self._entitled.items()}
+        nodes = keys_of(self._entitled.values())
         call = verify_call(request.headers[CALL_HEADER], bytes.fromhex(host), nodes)
         if call.request != request_digest(request.method, request.raw_path, await request.read()):
             raise ProtocolError("it was signed for another request")
@@ -173,6 +182,11 @@ class ControlRight:
             return host, self._resolved.get(host, set())
 
         self._resolved = dict(await asyncio.gather(*map(look_up, self._hosts())))
+
+
+def keys_of(controllers: Iterable[Controller]) -> dict[bytes, tuple[bytes, int]]:
+    """Return each node's key and latest serial, by its ID."""
+    return {bytes.fromhex(each.node): (each.key, each.serial) for each in controllers}
 
 
 def refuse_routers_guest(request: web.Request) -> None:

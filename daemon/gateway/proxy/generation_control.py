@@ -1,6 +1,7 @@
 """Serve the calls that abort, pause and resume generation.
 
-The gateway makes these calls itself, with its own key. `guard` has checked the caller before.
+The gateway makes these calls itself, with its own key. `guard` has checked the caller before. A pause or a resume can
+also arrive as a record in any request; see `pause_state`.
 """
 
 from __future__ import annotations
@@ -15,15 +16,19 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 import structlog
 from aiohttp import web
-from aiohttp.typedefs import Handler
+from aiohttp.typedefs import Handler, Middleware
 
+from ....protocol.errors import ProtocolError
+from ....protocol.wire.control import PauseMode, PauseState, peek_pause
 from ..admission import AdmissionGate
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, Kind
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from ..response_stamp import assemble, members
 from ..update.pause import PauseControl
+from .control_right import ControlRight
 from .partial_results import PartialResults, batch_size
+from .pause_state import NO_RECORD, PAUSE_CALL_HEADER, PAUSE_HEADER, PauseFile, left_s, now_ms
 from .proxy import Proxy
 from .request_body import find_constraint
 
@@ -41,6 +46,21 @@ class RequestAbortedError(GatewayError):
 
     remedy = "send it again if you still need it"
     status = 499
+
+
+class PauseNotFollowedError(GatewayError):
+    """A request comes from a paused router, whose record the gateway cannot check."""
+
+    remedy = "try again, and check that this host's daemon runs"
+    status = 503
+    retry_after_s = 1
+
+
+class CallSupersededError(GatewayError):
+    """A pause or a resume arrived after a later one."""
+
+    remedy = "if it was the trainer's last call, check the clocks of the routers' hosts, and send it again"
+    status = 409
 
 
 class _Abort(msgspec.Struct, omit_defaults=True):
@@ -99,7 +119,8 @@ class _Generation:
 class GenerationControl:
     """Owns the trainer's pause. `run` is its task, and `forward` wraps the proxy's handler.
 
-    A pause ends by itself `timeout_s` after the trainer's last call.
+    A pause ends by itself `timeout_s` after the trainer's last call. `_enter` sets the state and holds new requests at
+    once. `_settle` then brings the running requests to it, and is repeated until it succeeds.
     """
 
     def __init__(
@@ -124,6 +145,14 @@ class GenerationControl:
         self._hold = contextlib.ExitStack()
         self._paused = asyncio.Event()
         self._switching = asyncio.Lock()
+        self._mode: PauseMode = ""
+        self._unsettled = asyncio.Event()
+        self._state: PauseState | None = None
+        self._kept_s = 0.0
+        self._report = {PAUSE_HEADER: NO_RECORD}
+        self._file = PauseFile(None, "")
+        self._direct_ms = 0
+        """When the last call without a record came."""
         self._calls = 0
         self._expires_s = 0.0
 
@@ -134,7 +163,7 @@ class GenerationControl:
             routes |= dict.fromkeys(PAUSES, self._pause) | dict.fromkeys(RESUMES, self._resume)
             if self._engine.name == "vllm":
                 routes |= dict.fromkeys(("/abort_requests", "/inference/v1/abort_requests"), self._abort_vllm)
-                router.add_get("/is_paused", self._is_paused)
+            router.add_get("/is_paused", self._is_paused)
         for path, handler in routes.items():
             router.add_post(path, _reporting(handler))
 
@@ -217,41 +246,76 @@ class GenerationControl:
     # -- pausing ----------------------------------------------------------------------------------------------
 
     async def _pause(self, request: web.Request) -> web.Response:
-        mode = await _pause_mode(request)
+        mode = await pause_mode(request)
         if self._gate.stopping and mode != "abort":  # frozen requests could not finish
             raise GatewayStoppingError("the gateway is stopping")
+        self._take_call(request, mode)
         with self.trainer_waits():
-            async with self._switching:
-                if not self._paused.is_set():
-                    self._hold.enter_context(self._gate.held())
-                    self._paused.set()
-                if self._gate.active and mode == "abort":
-                    await self._end_running()
-                elif self._gate.active and mode == "wait":
-                    await self._pauses.thaw()
-                elif self._gate.active:
-                    await self._pauses.freeze(retract=mode == "retract")
-            while mode == "wait" and self._gate.active and self._paused.is_set():
+            await self._settle()
+            while self._mode == "wait" and self._gate.active:
                 await self._gate.changes().wait()
         return _ok("new requests wait until generation is resumed", timeout_s=self._timeout_s)
 
     async def _resume(self, request: web.Request) -> web.Response:
         """A router names the version that it expects. If this host is behind, its waiting requests go elsewhere."""
         constraint = find_constraint(request, {})
+        self._take_call(request, "")
         applied = self._gate.applied(self._stream)
         if not constraint.is_empty and (applied is None or not constraint.satisfied_by(applied.version)):
-            self._dismiss(EngineUnavailableError("this host has not loaded the trainer's last update yet"))
-        await self._release()
+            self._dismiss(_behind())
+        await self._settle()
         return _ok("resumed")
 
     async def _is_paused(self, _request: web.Request) -> web.Response:
         return web.json_response({"is_paused": self._paused.is_set()})
 
-    async def _release(self) -> None:
+    def _take_call(self, request: web.Request, mode: PauseMode) -> None:
+        """Raises CallSupersededError."""
+        if record := request.headers.get(PAUSE_CALL_HEADER):
+            try:
+                state = peek_pause(record)
+            except ProtocolError as error:
+                raise InvalidRequestError(f"{PAUSE_CALL_HEADER}: {error}") from None
+            if (known := self._current) and state.serial < known.serial:
+                raise CallSupersededError(f"{request.path} arrived after a later pause or resume")
+            if known is None or state.order > known.order:
+                self._keep(state, record)
+        else:
+            self._direct_ms = now_ms()
+        self._enter(mode, self._timeout_s)
+
+    def _enter(self, mode: PauseMode, for_s: float) -> None:
+        self._mode = mode
+        if mode and not self._paused.is_set():
+            self._hold.enter_context(self._gate.held())
+            self._paused.set()
+        self._unsettled.set()
+        self._renew(for_s)
+
+    def _renew(self, for_s: float) -> None:
+        self._expires_s = time.monotonic() + for_s
+        self._file.write(self._report[PAUSE_HEADER], self._mode, for_s)
+
+    async def _settle(self) -> None:
         async with self._switching:
-            await self._pauses.thaw()
-            self._hold.close()
-            self._paused.clear()
+            if not self._unsettled.is_set():
+                return
+            self._unsettled.clear()
+            try:
+                if not self._mode:
+                    await self._pauses.thaw()
+                    if not self._mode:
+                        self._hold.close()
+                        self._paused.clear()
+                elif self._gate.active and self._mode == "abort":
+                    await self._end_running()
+                elif self._gate.active and self._mode == "wait":
+                    await self._pauses.thaw()
+                elif self._gate.active and not self._gate.stopping:
+                    await self._pauses.freeze(retract=self._mode == "retract")
+            except (EngineError, asyncio.CancelledError):
+                self._unsettled.set()
+                raise
 
     @contextlib.contextmanager
     def trainer_waits(self) -> Iterator[None]:
@@ -261,22 +325,89 @@ class GenerationControl:
             yield
         finally:
             self._calls -= 1
-            self._expires_s = time.monotonic() + self._timeout_s
+            if self._mode:
+                self._renew(self._timeout_s)
 
     async def run(self) -> None:
-        """End the pause of a trainer that has gone, until cancelled."""
+        """Finish what a call or a record has begun, and end the pause of a trainer that has gone, until cancelled."""
         while True:
-            await self._paused.wait()
-            left_s = self._timeout_s if self._calls else self._expires_s - time.monotonic()
-            if left_s > 0:
-                await asyncio.sleep(left_s)
-            elif self._paused.is_set():
+            wait_s = _REPEAT_S if self._calls else self._expires_s - time.monotonic()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s if self._mode else None):
+                    await self._unsettled.wait()
+            if self._mode and not self._calls and time.monotonic() >= self._expires_s:
                 _log.warning("pause expired without a call to resume", timeout_s=self._timeout_s)
-                try:
-                    await self._release()
-                except EngineError as error:
-                    _log.warning("engine not resumed", reason=str(error))
-                    await asyncio.sleep(1)
+                self._enter("", self._timeout_s)
+            try:
+                await self._settle()
+            except EngineError as error:
+                _log.warning("engine not paused" if self._mode else "engine not resumed", reason=str(error))
+                await asyncio.sleep(1)
+
+    # -- converging -------------------------------------------------------------------------------------------
+
+    def converge(self, right: ControlRight, file: PauseFile, health_headers: dict[str, str]) -> Middleware:
+        """Continue from the saved state, and return the middleware that follows the records in requests."""
+        saved, self._report = file.read(), health_headers
+        health_headers[PAUSE_HEADER] = NO_RECORD
+        with contextlib.suppress(ProtocolError):
+            self._keep(peek_pause(saved.record), saved.record)
+        if saved.mode:
+            _log.info("the trainer's pause continues")
+            self._enter(saved.mode, min(self._timeout_s, (saved.expires_ms - now_ms()) / 1000))
+        self._file = file
+
+        @web.middleware
+        async def follow(request: web.Request, handler: Handler) -> web.StreamResponse:
+            if (record := request.headers.get(PAUSE_HEADER)) and PAUSE_CALL_HEADER not in request.headers:
+                is_followed = record == self._report[PAUSE_HEADER] or await self._follow(record, right)
+                if self._engine.routes.kind(request.path) in {Kind.SALTED, Kind.UNSALTED} and not self._mode:
+                    if not is_followed:
+                        raise PauseNotFollowedError("the router is paused, and this gateway cannot check its right")
+                    if self._is_behind():
+                        raise _behind()
+            return await handler(request)
+
+        return follow
+
+    @property
+    def _current(self) -> PauseState | None:
+        """A record orders calls only for one timeout after its arrival, so a wrong clock does no lasting harm."""
+        return self._state if time.monotonic() - self._kept_s < self._timeout_s else None
+
+    def _keep(self, state: PauseState, record: str) -> None:
+        self._state, self._kept_s, self._report[PAUSE_HEADER] = state, time.monotonic(), record
+
+    def _is_news(self, state: PauseState) -> bool:
+        return left_s(state, self._timeout_s) > 0 and (self._current is None or state.order > self._current.order)
+
+    async def _follow(self, record: str, right: ControlRight) -> bool:
+        """Take a record if it is newer. Return False if it announces a pause that cannot be checked."""
+        state = None
+        try:
+            state = peek_pause(record)
+            if self._is_news(state):
+                await right.check_pause(record)
+        except ProtocolError as error:
+            _log.debug("pause record not followed", reason=str(error))
+            is_known = state and self._state and state.serial == self._state.serial
+            return bool(state is None or not state.mode or is_known)
+        if self._is_news(state):  # another may have come meanwhile
+            is_renewal = self._state is not None and (state.serial, state.mode) == (self._state.serial, self._mode)
+            self._keep(state, record)
+            if is_renewal or state.serial <= self._direct_ms:
+                self._renew(max(left_s(state, self._timeout_s), self._expires_s - time.monotonic()))
+            else:
+                _log.info("following the trainer's pause" if state.mode else "following the trainer's resume")
+                self._enter(state.mode, left_s(state, self._timeout_s))
+                if not state.mode and self._is_behind():
+                    self._dismiss(_behind())
+        return True
+
+    def _is_behind(self) -> bool:
+        state = self._current
+        applied = self._gate.applied(state.stream) if state else None
+        return bool(state and state.floor and applied and applied.order < state.floor)
 
 
 def _reporting(handler: Handler) -> Handler:
@@ -289,8 +420,8 @@ def _reporting(handler: Handler) -> Handler:
     return reporting
 
 
-async def _pause_mode(request: web.Request) -> str:
-    """Return SGLang's name for the mode, or "wait"."""
+async def pause_mode(request: web.Request) -> PauseMode:
+    """Return SGLang's name for the mode, or "wait". Raises InvalidRequestError."""
     if request.path == "/pause_generation":
         return (await _body(request, _Pause)).mode
     try:
@@ -309,6 +440,10 @@ async def _body(request: web.Request, kind: type[T]) -> T:
 
 def _ok(message: str, **fields: object) -> web.Response:
     return web.json_response({"success": True, "status": "ok", "message": message, **fields})
+
+
+def _behind() -> EngineUnavailableError:
+    return EngineUnavailableError("this host has not loaded the trainer's last update yet")
 
 
 def _aborted() -> RequestAbortedError:

@@ -119,11 +119,11 @@ async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet,
     quick, slow = await fleet.join("quick"), await fleet.join("slow")
     fleet.add_dead_host()
     assert (await fleet.router.ask("/pause", {})).status == 200
-    late = await fleet.join("late")
-    assert fleet.listed == ["quick", "slow"]  # the others do not hold requests
     held = [asyncio.create_task(each.gateway.generate()) for each in (quick, slow)]
     update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "/run/step_1"}))
     assert not (await asyncio.wait([update, *held], timeout=0.2))[0]
+    late = await fleet.join("late")
+    assert fleet.listed == ["quick", "slow"]  # the others are not known to hold requests
     monkeypatch.setattr(fan_out, "STRAGGLER_S", 0.1)
     await quick.node.commit(2, label="step_1")
     assert (await update).json()["version"] == 2

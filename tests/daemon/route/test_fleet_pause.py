@@ -1,0 +1,253 @@
+"""Every gateway converges to the trainer's last pause or resume, whoever restarts or was unreachable."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.single import head_of, member_of, until
+from local_fleet import free_port
+
+from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.fleet import RouterRegistration
+from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
+from patchswarm.daemon.route import fleet_pause
+from patchswarm.daemon.route.api import FleetApi, Target
+from patchswarm.daemon.route.caller import Caller
+from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.workers import Worker, WorkerSelector
+from patchswarm.protocol.wire.control import PauseState
+
+
+class Fleet:
+    """A head with gateways, and routers without HAProxy. A router cannot connect to the ports in `cut`."""
+
+    def __init__(self, head, stack, session):
+        self.head, self.enter, self.session = head, stack.enter_async_context, session
+        self.ports, self.cut, self.nowhere = [], set(), free_port()
+
+    async def gateway(self, port=None, engine=None, **settings):
+        port, life = port or free_port(), await self.enter(contextlib.AsyncExitStack())
+        engine = engine or await self.enter(ContractSglang())
+        settings |= {"engine_url": engine.url, "listen": ("127.0.0.1", port), "wait_on_update_calls": True}
+        gateway = await life.enter_async_context(host.gateway(self.head.config.local.socket, **settings))
+        await gateway.at(1)
+        self.ports.append(port)
+        gateway.port, gateway.engine, gateway.end = port, engine, life.aclose
+        return gateway
+
+    async def caller(self, node):
+        caller = Caller(host.STREAM, node.identity.node_id.hex())
+        caller.daemon = await self.enter(AsyncClient(node.config.local.socket))
+        registration = RouterRegistration(stream=host.STREAM, reached=[], tunnels=[], key=caller.public_key)
+        caller.signed_key = (await caller.daemon._register_router(caller.public_key[:16], registration)).signed_key
+        return caller
+
+    async def router(self):
+        caller, life = await self.caller(self.head), await self.enter(contextlib.AsyncExitStack())
+
+        def targets():
+            worker = Worker("http://localhost", "localhost", "127.0.0.1", self.nowhere, tls=False)
+            return {
+                str(port): Target(worker if port in self.cut else replace(worker, port=port), True, (1, 1), caller.node)
+                for port in self.ports
+            }
+
+        api = FleetApi(targets, lambda: asyncio.sleep(0), stream=host.STREAM, caller=caller)
+        server = await life.enter_async_context(TestServer(api.application()))
+        router = host.Gateway(f"http://127.0.0.1:{server.port}", self.session, None)
+        router.caller, router.api, router.end = caller, api, life.aclose
+        return router
+
+    def forget(self):
+        """Lose what routers and gateways have saved."""
+        for file in self.head.config.local.socket.parent.glob("pause-*.json"):
+            file.unlink()
+
+
+@pytest.fixture
+async def fleet(root, monkeypatch):
+    monkeypatch.setattr(fleet_pause, "ROUND_S", 0.02)
+    async with contextlib.AsyncExitStack() as stack:
+        head = await stack.enter_async_context(head_of(root))
+        write_weights(root / "1", 1)
+        await head.publish(host.STREAM, root / "1")
+        yield Fleet(head, stack, await stack.enter_async_context(aiohttp.ClientSession()))
+
+
+async def is_paused(gateway):
+    return (await gateway.ask("/is_paused")).json()["is_paused"]
+
+
+async def becomes(gateway, *, paused):
+    async with asyncio.timeout(30):
+        while await is_paused(gateway) != paused:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def call(router, path):
+    answer = await router.ask(path, {})
+    assert answer.status == 200, answer.body
+
+
+async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet, monkeypatch):
+    steady, flaky, first = await fleet.gateway(), await fleet.gateway(), await fleet.router()
+
+    # One misses the pause, and then its running request is aborted all the same.
+    await flaky.engine.allow(0)
+    running = asyncio.create_task(flaky.generate())
+    await flaky.engine.until(lambda: flaky.engine.running)
+    fleet.cut = {flaky.port}
+    await call(first, "/pause_generation")
+    pause = first.caller.pause
+    assert (await is_paused(steady), await is_paused(flaky)) == (True, False)
+    fleet.cut = set()
+    assert (await running).json()["meta_info"]["finish_reason"]["type"] == "abort"
+    await flaky.engine.allow(None)
+
+    # The router restarts without its file, and a gateway joins.
+    await first.end()
+    fleet.forget()
+    second, joined = await fleet.router(), await fleet.gateway()
+    await becomes(joined, paused=True)
+    held = asyncio.create_task(flaky.generate())
+
+    # Another router, whose clock is behind, resumes. It cannot reach one gateway, and then ends.
+    fleet.forget()
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet_pause, "now_ms", lambda: now_ms() - 60_000)
+        third = await fleet.router()
+        await second.end()
+        fleet.cut = {flaky.port}
+        await call(third, "/continue_generation")
+    await third.end()
+    assert not held.done()
+    fleet.cut = set()
+    await fleet.router()
+    assert (await held).status == 200
+
+    # The pause arrives again, late.
+    late = await steady.ask("/pause_generation", {}, headers={PAUSE_CALL_HEADER: pause})
+    assert (late.status, late.json()["error"]["type"]) == (409, "CallSuperseded")
+    assert (await steady.ask("/generate", {"text": "hi"}, headers={PAUSE_HEADER: pause})).status == 200
+    assert [await is_paused(each) for each in (steady, flaky, joined)] == [False] * 3
+
+
+async def test_a_restart_continues_a_direct_pause_and_an_older_record_does_not_end_it(fleet):
+    caller, gateway = await fleet.caller(fleet.head), await fleet.gateway()
+    older = caller.sign_pause(PauseState(caller.signed_key, host.STREAM, "", now_ms() - 1, now_ms(), None))
+    await call(gateway, "/pause")
+    await gateway.ask("/health", headers={PAUSE_HEADER: older})
+    await gateway.end()
+    gateway = await fleet.gateway(gateway.port, gateway.engine)
+    await gateway.ask("/health", headers={PAUSE_HEADER: older})
+    assert await is_paused(gateway)
+    await call(gateway, "/resume")
+    await gateway.end()
+    assert not await is_paused(await fleet.gateway(gateway.port, gateway.engine))
+
+
+async def test_only_a_current_record_of_a_router_with_the_right_counts(fleet, root):
+    gateway, own = await fleet.gateway(), await fleet.caller(fleet.head)
+    member = await fleet.caller(await fleet.enter(member_of(fleet.head, root)))
+
+    def record(signer, key, stream=host.STREAM, mode="abort", age_ms=0, floor=None):
+        return signer.sign_pause(PauseState(key, stream, mode, now_ms() - age_ms, now_ms() - age_ms, floor))
+
+    forged = record(member, member.signed_key)
+    for text, status in (
+        (forged, 503),  # only its sender's request is refused
+        (record(member, own.signed_key), 503),
+        (record(own, b""), 503),
+        (record(own, own.signed_key, stream="other"), 503),
+        (record(own, own.signed_key, age_ms=301_000), 200),
+        ("A" * 101, 200),
+        ("é", 200),
+    ):
+        assert (await gateway.ask("/generate", {"text": "hi"}, headers={PAUSE_HEADER: text})).status == status
+        assert not await is_paused(gateway)
+
+    # A lying gateway cannot pause the router either.
+    checks = []
+
+    async def health(_request):
+        checks.append(None)
+        return web.Response(headers={PAUSE_HEADER: forged})
+
+    liar = web.Application()
+    liar.router.add_get("/health", health)
+    fleet.ports.append((await fleet.enter(TestServer(liar))).port)
+    router = await fleet.router()
+    await until(lambda: len(checks) > 1, 30)
+    assert router.caller.pause == ""
+
+    # A gateway that is behind the trainer's last update sends requests elsewhere.
+    ahead = record(own, own.signed_key, mode="", floor=(2**40, 1))
+    answer = await gateway.ask("/generate", {"text": "hi"}, headers={PAUSE_HEADER: ahead})
+    assert (answer.status, "last update" in answer.json()["error"]["message"]) == (503, True)
+
+
+async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet):
+    calls = []
+
+    async def answer(request):
+        if request.method == "POST":
+            calls.append(request.path)
+        return web.json_response({})
+
+    old = web.Application()
+    old.router.add_route("*", "/{path}", answer)
+    await fleet.gateway()
+    fleet.ports.append(port := (await fleet.enter(TestServer(old))).port)
+    router = await fleet.router()
+    for path in ("/pause", "/resume"):
+        fleet.cut = {port}
+        await call(router, path)
+        assert not router.api.admits(str(port), (1, 1))
+        fleet.cut = set()
+        await until(lambda: router.api.admits(str(port), (1, 1)), 30)
+    assert calls == ["/pause", "/resume"]
+
+
+async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_the_state(fleet, root, monkeypatch):
+    try:
+        find_haproxy()
+    except ConfigError:
+        pytest.skip("haproxy is not installed")
+    monkeypatch.setattr(fleet_pause, "ROUND_S", 3600)
+    head, config = fleet.head, RouterConfig(listen=("127.0.0.1", free_port()))
+    client, gateway = await fleet.enter(AsyncClient(head.config.local.socket)), await fleet.gateway()
+    selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
+    syncer = _Syncer(client, host.STREAM, selector, config)
+    router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", fleet.session, None)
+    async with run_haproxy(config) as haproxy, _serve_api(syncer.api) as port, asyncio.TaskGroup() as tasks:
+        syncing = tasks.create_task(syncer.run(haproxy, port))
+        async with asyncio.timeout(60):
+            while (await router.generate()).status != 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        await call(router, "/pause_generation")
+        await gateway.end()
+        fleet.forget()
+        gateway = await fleet.gateway(gateway.port, gateway.engine)
+
+        async def generate():
+            while (answer := await router.generate()).status == 503:  # noqa: ASYNC110 -- until HAProxy lists it again
+                await asyncio.sleep(0.02)
+            return answer
+
+        held = tasks.create_task(generate())
+        await becomes(gateway, paused=True)
+        write_weights(root / "2", 2)
+        await head.publish(host.STREAM, root / "2", label="weight_v000002")
+        assert (await router.ask("/update_weights_from_disk", {"weight_version": "2"})).status == 200
+        await call(router, "/continue_generation")
+        assert (await held).json()["output_ids"] == [2] * 4
+        syncing.cancel()
