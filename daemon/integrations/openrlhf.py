@@ -1,13 +1,15 @@
-"""Publish from OpenRLHF: each weight update, or each saved policy checkpoint.
+"""Publish each of OpenRLHF's weight updates or saved policies, and let it generate on the fleet.
 
     strategy = publish_updates(get_strategy(args), "qwen")
 
-OpenRLHF has no hooks. Its strategy object travels to every Ray actor, so both functions wrap one of its methods.
+OpenRLHF has no hooks. Its strategy object travels to every Ray actor, so these functions wrap one of its methods.
 """
 
 from __future__ import annotations
 
 import importlib
+import os
+import runpy
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -18,10 +20,69 @@ from ..client.errors import VersionNotReadyError
 from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
+from .completion import Completer
+from .endpoint import Endpoint
+from .engines import VllmResponse
+from .openrlhf_engine import FleetEngine
+from .patching import replaced
 from .settings import publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
 """The strategy's attribute that holds the latest version published."""
+_CALLS: Final = 100_000
+"""Calls that one actor runs at once. At Ray's default, rollouts that wait for an update could shut out its calls."""
+
+
+def train_on_fleet(
+    endpoint: str,
+    stream: str | Publisher | None = None,
+    *,
+    dtype: Any = "auto",
+    model: str | None = None,
+    token: str | None = None,
+    ca_file: str | os.PathLike[str] | None = None,
+    timeout_s: float = 1800.0,
+) -> None:
+    """Run `openrlhf.cli.train_ppo_ray` with this process's command line, and generate on vLLM hosts outside Ray.
+
+    Args:
+        endpoint: The URL of `patchswarm route`, or of one gateway.
+        stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
+        dtype: As for `Publisher.publish`.
+        model: The served model name, if requests need one.
+        token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
+        ca_file: The CA of an https endpoint. The default is the system's.
+        timeout_s: The limit for each request with its retries.
+
+    Raises:
+        BadInputError: The command line asks for images or LoRA. Errors of rollouts and publishes arrive through Ray.
+    """
+    publisher = publisher_for(stream)
+    completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s), VllmResponse, model)
+    utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
+    get_strategy, max_length = utils.get_strategy, 0
+
+    def get_fleet_strategy(args: Any) -> Any:
+        nonlocal max_length
+        if args.data.max_images_per_prompt or args.ds.lora.rank:
+            raise BadInputError(
+                "train_on_fleet supports neither images nor LoRA",
+                remedy="remove --data.max_images_per_prompt and --ds.lora.rank",
+            )
+        args.vllm.num_engines, max_length = args.vllm.num_engines or 1, args.data.max_len
+        strategy = get_strategy(args)
+        strategy.setup_distributed = _FleetSetup(strategy, publisher, dtype)
+        return strategy
+
+    def create_engines(count: int, *_: Any, agent_func_path: str | None, remote_rm_url: Any, **__: Any) -> list[Any]:
+        actor = importlib.import_module("ray").remote(FleetEngine).options(num_cpus=0, max_concurrency=_CALLS)
+        return [
+            actor.remote(completer, max_length, partial(_executor, agent_func_path, remote_rm_url))
+            for _ in range(count)
+        ]
+
+    with replaced(utils, "get_strategy", get_fleet_strategy), replaced(actors, "create_vllm_engines", create_engines):
+        runpy.run_module("openrlhf.cli.train_ppo_ray", run_name="__main__")
 
 
 def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = "auto") -> Any:
@@ -83,7 +144,7 @@ class PublishingSetup:
         def broadcast_to_vllm(trainer: Any) -> None:
             self._update(trainer)
 
-        trainer_class = importlib.import_module("openrlhf.trainer.ray.ppo_actor").ActorPPOTrainer
+        trainer_class = _trainer_class()
         trainer_class.broadcast_to_vllm = broadcast_to_vllm
         trainer_class._init_vllm_sync_group = lambda *_: None  # noqa: SLF001 -- NCCL need not reach the engines
 
@@ -101,7 +162,41 @@ class PublishingSetup:
         else:
             version = publisher.publish_model(model, label=label, dtype=self._dtype)
         setattr(trainer.strategy, ATTRIBUTE, version)
-        collective.on_rank_zero(lambda: _update_engines(trainer.vllm_engines, publisher.stream, version))
+        collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
+
+    def _announce(self, engines: Sequence[Any], version: int) -> None:
+        ray, stream = importlib.import_module("ray"), self._publisher.stream
+        ray.get([engine.__ray_call__.remote(_redirect_update, stream, version, wait_s()) for engine in engines])
+        ray.get([engine.update_weight.remote(None, None, None) for engine in engines])
+        ray.get([engine.reset_prefix_cache.remote() for engine in engines])
+
+
+class _FleetSetup(PublishingSetup):
+    """Also publishes the initial weights, which OpenRLHF's own engines would read from disk."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> None:
+        super().__call__(*args, **kwargs)
+        construct = _trainer_class().__init__
+
+        def construct_and_publish(trainer: Any, *more: Any, **named: Any) -> None:
+            construct(trainer, *more, **named)
+            self._updates = -1
+            self._update(trainer)
+
+        _trainer_class().__init__ = construct_and_publish
+
+    def _announce(self, engines: Sequence[Any], version: int) -> None:
+        importlib.import_module("ray").get([engine.require.remote(version) for engine in engines])
+
+
+def _executor(agent_func_path: str | None, remote_rm_url: Any) -> Any:
+    if agent_func_path:
+        return importlib.import_module("openrlhf.trainer.ray.vllm_engine")._load_agent_executor(agent_func_path)  # noqa: SLF001
+    return importlib.import_module("openrlhf.utils.agent").SingleTurnAgentExecutor(remote_rm_url)
+
+
+def _trainer_class() -> Any:
+    return importlib.import_module("openrlhf.trainer.ray.ppo_actor").ActorPPOTrainer
 
 
 def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> None:
@@ -111,13 +206,6 @@ def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> No
         raise VersionNotReadyError(f"version {version} of {stream!r} did not reach this host within {timeout_s:g} s")
     with client.tensors(stream, version) as tensors:
         worker.model_runner.model.load_weights((name, tensors.torch(name)) for name in tensors)
-
-
-def _update_engines(engines: Sequence[Any], stream: str, version: int) -> None:
-    ray = importlib.import_module("ray")
-    ray.get([engine.__ray_call__.remote(_redirect_update, stream, version, wait_s()) for engine in engines])
-    ray.get([engine.update_weight.remote(None, None, None) for engine in engines])
-    ray.get([engine.reset_prefix_cache.remote() for engine in engines])
 
 
 def _redirect_update(engine: Any, *arguments: Any) -> None:

@@ -84,6 +84,9 @@ SHELL = {
     },
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
     "docs/frameworks/openrlhf.md": {
+        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
+        "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
+        "python3 train.py": Read("needs OpenRLHF", ("tests/daemon/integrations/test_openrlhf_fleet.py",)),
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,
     },
     "docs/frameworks/prime-rl.md": {

@@ -16,6 +16,8 @@ STUBS = {
     "trl/__init__.py": "GRPOTrainer = AsyncGRPOConfig = None\n",
     "trl/trainer/async_grpo_trainer.py": "AsyncGRPOTrainer = AsyncRolloutLoop = object\n",
     "openrlhf/__init__.py": "",
+    "openrlhf/cli/train_ppo_ray.py": "",
+    "openrlhf/trainer/ray.py": "",
     "openrlhf/utils/__init__.py": "get_strategy = None\n",
 }
 """What the examples touch of frameworks that are not installed here."""

@@ -1,0 +1,128 @@
+"""Stand in for OpenRLHF's `RolloutRayActor`: run its executors without a GPU, and generate on the fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import secrets
+import uuid
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
+from types import SimpleNamespace
+from typing import Any, Final
+
+from ..errors import BadInputError
+from .completion import Completer
+from .endpoint import RolloutError
+from .engines import Request
+
+_SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
+
+_ALWAYS_SENT: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+"""The model's generation_config.json would fill in these."""
+_SENT: Final = frozenset(
+    "seed presence_penalty frequency_penalty stop stop_token_ids ignore_eos min_tokens skip_special_tokens "  # noqa: SIM905
+    "spaces_between_special_tokens include_stop_str_in_output logit_bias allowed_token_ids bad_words".split()
+)
+_NOT_SAMPLING: Final = frozenset(
+    {"max_tokens", "logprobs", "output_kind", "output_text_buffer_length", "skip_clone", "skip_reading_prefix_cache"}
+)
+
+
+class FleetEngine:
+    """A Ray actor. Executors call `generate`, some of them from a thread with its own event loop."""
+
+    def __init__(self, completer: Completer, max_length: int, make_executor: Callable[[], Any]) -> None:
+        self.executor = make_executor()
+        self._completer = completer
+        self._max_length = max_length
+        self._tokenizer: Any = None
+        self._versions: list[int] = []
+        self._update: Future[None] | None = None
+        self._episodes = 0
+
+    async def require(self, version: int) -> None:
+        """Start later turns on this version, which the job has published."""
+        self._versions.append(version)
+
+    async def pause_generation(self) -> None:
+        """Note that a publish begins. The fleet goes on, so it may answer with a version that is not known here yet."""
+        self._update = self._update or Future()
+
+    async def resume_generation(self) -> None:
+        """Note that the publish has ended."""
+        update, self._update = self._update, None
+        if update:
+            update.set_result(None)
+
+    async def sleep(self, *_: Any, **__: Any) -> None:
+        """Do nothing: the engines share no GPU with the trainer."""
+
+    async def wake_up(self, *_: Any, **__: Any) -> None:
+        """Do nothing."""
+
+    async def get_num_unfinished_requests(self) -> int:
+        """Return the number of running episodes, by which OpenRLHF balances its actors."""
+        return self._episodes
+
+    async def generate_responses(self, *, num_samples: int = 1, **episode: Any) -> list[Any]:
+        """Run the executor `num_samples` times on one prompt. Each episode is a session of the router."""
+        self._tokenizer = episode["hf_tokenizer"]
+
+        async def run() -> Any:
+            _SESSION.set(uuid.uuid4().hex)
+            self._episodes += 1
+            try:
+                return await self.executor.execute(llm_engine=self, **episode)
+            finally:
+                self._episodes -= 1
+
+        return await asyncio.gather(*(run() for _ in range(num_samples)))
+
+    async def generate(self, prompt_token_ids: list[int], sampling_params: Any, multi_modal_data: Any = None) -> Any:
+        """Return the fields of vLLM's RequestOutput that executors read. Raises RolloutError or BadInputError."""
+        if multi_modal_data:
+            raise BadInputError("train_on_fleet takes text only: remove images from prompts and feedback")
+        room = self._max_length - len(prompt_token_ids)
+        if room < 1:
+            raise BadInputError(
+                f"a prompt of {len(prompt_token_ids)} tokens fills the context", remedy="raise --data.max_len"
+            )
+        request = Request(
+            list(prompt_token_ids),
+            _sampling(sampling_params),
+            min(sampling_params.max_tokens or room, room),
+            secrets.randbits(63),  # hosts start from the same seed, and would repeat each other's samples
+            sampling_params.logprobs is not None,
+        )
+        answer = await self._completer.complete(_SESSION.get(), request, self._versions[-1])
+        if answer.end > self._versions[-1] and (update := self._update):
+            await asyncio.shield(asyncio.wrap_future(update))
+        if foreign := {answer.start, answer.end}.difference(self._versions):
+            raise RolloutError(
+                f"a rollout used version {min(foreign)}, which this job did not publish",
+                remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
+            )
+        tokens, logprobs = answer.body, None
+        if tokens.text is None:  # as in vLLM, the text has no stop token
+            ids = tokens.token_ids[:-1] if tokens.finish_reason == "stop" else tokens.token_ids
+            text = self._tokenizer.decode(ids, skip_special_tokens=sampling_params.skip_special_tokens)
+            tokens = dataclasses.replace(tokens, text=text)
+        if tokens.log_probs is not None:
+            pairs = zip(tokens.token_ids, tokens.log_probs, strict=True)
+            logprobs = [{token: SimpleNamespace(logprob=logprob)} for token, logprob in pairs]
+        output = SimpleNamespace(
+            token_ids=tokens.token_ids, text=tokens.text, finish_reason=tokens.finish_reason, logprobs=logprobs
+        )
+        return SimpleNamespace(prompt_token_ids=request.prompt_ids, outputs=[output])
+
+
+def _sampling(given: Any) -> dict[str, Any]:
+    """Return the request's fields for vLLM's SamplingParams. Raises BadInputError for one that would be lost."""
+    default = type(given)()
+    names = [name for name in given.__struct_fields__ if not name.startswith("_") and name not in _NOT_SAMPLING]
+    changed = {name for name in names if getattr(given, name) != getattr(default, name)}
+    if lost := changed.difference(_ALWAYS_SENT, _SENT):
+        raise BadInputError(f"train_on_fleet cannot sample with {', '.join(sorted(lost))}: leave that at its default")
+    return {name: getattr(given, name) for name in changed.union(_ALWAYS_SENT)}

@@ -1,0 +1,104 @@
+"""What OpenRLHF's executors get from the fleet. test_openrlhf_fleet.py runs its real trainer."""
+
+import asyncio
+from types import SimpleNamespace
+
+import cpu_openrlhf
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from daemon.single import until
+
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations.completion import Completer
+from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
+from patchswarm.daemon.integrations.engines import VllmResponse
+from patchswarm.daemon.integrations.openrlhf_engine import FleetEngine
+
+TOKENIZER = SimpleNamespace(decode=lambda ids, **_: bytes(ids).decode())
+
+
+class Sampling(cpu_openrlhf.SamplingParams):
+    n: int = 1
+    stop: list[str] = []  # noqa: RUF012
+
+
+class TwoTurns:
+    async def execute(self, llm_engine, prompt, sampling_params, images=None, **_):
+        return [(await llm_engine.generate(prompt, sampling_params, images)).outputs[0] for _ in range(2)]
+
+
+@pytest.fixture
+async def job():
+    """A job that has published version 7, and an endpoint that first gives the `answers`."""
+    state = SimpleNamespace(answers=[], start=7, end=7, bodies=[], sessions=[])
+
+    async def handle(request):
+        state.bodies.append(await request.json())
+        state.sessions.append(request.headers.get("X-Session-Id"))
+        ids, reason = state.answers.pop(0) if state.answers else ([97], "length")
+        choice = {
+            "token_ids": ids,
+            "text": "?",
+            "finish_reason": reason,
+            "logprobs": {"token_logprobs": [-1] * len(ids)},
+        }
+        return web.json_response(
+            {"choices": [choice], "weight_version_start": state.start, "weight_version_end": state.end}
+        )
+
+    def run(samples=1, prompt=(1, 2), images=None, **sampling):
+        episode = {
+            "prompt": prompt,
+            "images": images,
+            "hf_tokenizer": TOKENIZER,
+            "sampling_params": Sampling(**sampling),
+        }
+        return asyncio.create_task(state.engine.generate_responses(num_samples=samples, **episode))
+
+    async with RawTestServer(handle) as server:
+        completer = Completer(Endpoint.of(f"127.0.0.1:{server.port}", "", None, 60), VllmResponse)
+        state.engine, state.run = FleetEngine(completer, 10, TwoTurns), run
+        await state.engine.require(7)
+        yield state
+
+
+async def test_each_episode_is_a_session_with_its_sampling_and_the_latest_version(job):
+    await job.run(samples=2, temperature=0.5, stop=["x"], max_tokens=None)
+    assert sorted(map(job.sessions.count, job.sessions)) == [2] * 4
+    assert len({body["seed"] for body in job.bodies}) == 4
+    sent = {"temperature": 0.5, "top_p": 1, "stop": ["x"], "max_tokens": 8, "weight_version": {"min_version": 7}}
+    assert sent.items() <= job.bodies[0].items()
+
+
+async def test_a_turn_that_was_preempted_inside_a_character_has_its_whole_text(job):
+    job.answers = [([97, 0xC3], "abort"), ([0xA9, 0], "stop")]
+    ((continued, whole),) = await job.run(logprobs=1, min_tokens=1, skip_special_tokens=False)
+    assert (continued.text, continued.finish_reason, whole.text) == ("aé", "stop", "?")
+    assert [each[token].logprob for each, token in zip(continued.logprobs, [97, 0xC3, 0xA9, 0], strict=True)] == [
+        -1
+    ] * 4
+
+
+async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_and_no_other(job):
+    await job.engine.pause_generation()
+    job.end = 8
+    running = asyncio.create_task(job.engine.generate([1], Sampling()))
+    await until(lambda: job.bodies)
+    assert not (await asyncio.wait([running], timeout=0.1))[0]
+    await job.engine.require(8)
+    await job.engine.resume_generation()
+    assert (await running).outputs[0].token_ids == [97]
+    job.start = job.end = 9
+    with pytest.raises(RolloutError, match="version 9, which this job did not publish"):
+        await job.run()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [({"n": 2}, "sample with n"), ({"images": [1]}, "text only"), ({"prompt": [1] * 10}, "fills")],
+)
+async def test_what_the_fleet_cannot_do_is_refused(job, arguments, text):
+    with pytest.raises(BadInputError, match=text):
+        await job.run(**arguments)
+    assert await job.engine.get_num_unfinished_requests() == 0
