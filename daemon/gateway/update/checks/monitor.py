@@ -101,7 +101,10 @@ class EngineMonitor:
         if running.label != str(applied.version) or running.path not in {None, self._serving.path(stream)}:
             # The engine has restarted, or somebody else has updated it. Its adapters are gone with the weights.
             self._attempts.refused.clear()
-            self._serving.lose(f"the engine reports version {running.label!r}, not {applied.version}")
+            why = f"version {running.label!r}, not {applied.version}"
+            if running.label == str(applied.version):
+                why = f"weights from {running.path!r}, not from {self._serving.path(stream)}"
+            self._serving.lose(f"the engine reports {why}")
 
     async def check_condition(self) -> None:
         """Forget weights that the workers no longer hold. Raises EngineAsleepError if the engine must be left alone.
