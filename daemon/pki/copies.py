@@ -21,7 +21,9 @@ _log: Final = structlog.get_logger(__name__)
 
 BEAT_S: Final = 3.0
 GONE_S: Final = 15.0
-_REMEDY: Final = "stop it, delete its home, and join again with a token from 'patchswarm invite'"
+_REMEDY: Final = "delete its home, and join again there with a token from 'patchswarm invite'"
+_FIX_THIS: Final = f"stop this daemon, {_REMEDY}"
+_FIX_OTHER: Final = f"stop the other daemon, {_REMEDY}"
 
 
 class OwnRecord(Protocol):
@@ -70,7 +72,7 @@ class Copies:
             return
         if is_alive and not self.is_copied:
             self.is_copied = True
-            _log.error("another daemon runs from a copy of this home, and stands by", remedy=_REMEDY)
+            _log.error("another daemon runs from a copy of this home, and stands by", remedy=_FIX_OTHER)
         self._has_standby |= is_alive
         if self.stands_by:
             self._take_over(rival.serial)
@@ -87,9 +89,9 @@ class Copies:
         """Say what is wrong, and how to fix it."""
         copied = "another daemon runs with this node's keys, from a copy of its home: neither publishes"
         if self.stands_by:
-            yield f"{copied}, and this one gets no weights or requests while the other runs; {_REMEDY}"
+            yield f"{copied}, and this one gets no weights or requests while the other runs; {_FIX_THIS}"
         elif self.is_copied:
-            yield f"{copied}, and this one serves; if the other still runs, {_REMEDY}; then restart this one"
+            yield f"{copied}, and this one serves; {_FIX_OTHER}; then restart this one"
         elif self._rivals:
             yield (
                 "this home is older than what the fleet knew of its node: it was restored from a backup, or its clock "
@@ -100,7 +102,7 @@ class Copies:
         if not self.stands_by:
             _log.error(
                 "this daemon runs from a copy of another's home, and gets no weights or requests while that one runs",
-                remedy=_REMEDY,
+                remedy=_FIX_THIS,
             )
         self.is_copied, self._has_standby, self._record.behind = True, False, rival.serial
         # A daemon of an earlier release gives no starting time, and signs at its usual pace.
