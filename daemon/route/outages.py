@@ -22,8 +22,8 @@ import structlog
 from ..client.fleet import Tunnels
 from ..runtime.threads import first
 from ..tunnel.answers import is_frozen, no_gateway
-from .config import API_BACKEND, BACKEND
-from .haproxy import Haproxy, RouterError
+from .config import BACKEND
+from .haproxy import _FIRST_ID, Haproxy, RouterError
 from .workers import Gateway
 
 _log: Final = structlog.get_logger(__name__)
@@ -34,7 +34,7 @@ _SETTLE_S: Final = 2.0
 """How long the first host that is back waits for the others, so that it does not get all of their requests."""
 _UNLISTED_S: Final = 3.0
 """How long a gateway may be missing from the fleet's list, as it is after its daemon has started."""
-_LOOK_S: Final = 1.0
+_LOOK_S: Final = 2.0
 _REDIAL: Final = f"{BACKEND}/redial"
 _NO_GATEWAY: Final = no_gateway("no gateway is ready: see patchswarm fleet")
 
@@ -145,40 +145,41 @@ async def _discard(reader: asyncio.StreamReader) -> None:
 
 async def _cut_frozen(router: Haproxy) -> None:
     """Probe each server that has requests while it is out of the list or its check is under way."""
-    probed: set[str] = set()
+    probed: set[tuple[str, str]] = set()
 
-    async def probe(server: str, host: str, port: int) -> None:
-        with contextlib.suppress(RouterError):
-            if await is_frozen(host, port):
-                _log.warning("gateway frozen, so its requests are sent elsewhere", server=server)
-                await _send(router, f"set server {server} health down; shutdown sessions server {server}")
-        probed.remove(server)
+    async def probe(backend: str, name: str, address: str) -> None:
+        host, _, port = address.rpartition(":")
+        if await is_frozen(host.strip("[]"), int(port)):
+            _log.warning("gateway frozen, so its requests are sent elsewhere", server=name)
+            with contextlib.suppress(RouterError):  # only BACKEND has checks, which bring a server up again
+                await _send(
+                    router, f"set server {BACKEND}/{name} health down; shutdown sessions server {backend}/{name}"
+                )
+        probed.remove((backend, name))
 
     async with asyncio.TaskGroup() as tasks:
         while True:
             await asyncio.sleep(_LOOK_S)
             with contextlib.suppress(RouterError):
-                for server, (host, port) in _suspects(await _send(router, "show stat -1 4 -1")).items():
+                for server, address in _suspects(await _send(router, "show stat -1 4 -1")).items():
                     if server not in probed:
                         probed.add(server)
-                        tasks.create_task(probe(server, host, port))
+                        tasks.create_task(probe(*server, address))
 
 
-def _suspects(statistics: str) -> dict[str, tuple[str, int]]:
-    """Return addresses by BACKEND/SERVER. One gateway can be a server of the same name in several backends."""
-    rows = [row for row in csv.DictReader(statistics.splitlines()) if row["# pxname"].startswith(BACKEND)]
+def _suspects(statistics: str) -> dict[tuple[str, str], str]:
+    """Return IP:PORT by backend and name. One gateway can be a server of the same name in several backends."""
+    rows = [row for row in csv.DictReader(statistics.splitlines()) if int(row.get("sid") or 0) >= _FIRST_ID]
     doubtful = {
         row["svname"]
         for row in rows
         if row["# pxname"] == BACKEND and (row["status"] != "UP" or row["check_status"].startswith("*"))
     }
-    suspects = {}
-    for row in rows:
-        server, (host, _, port) = f"{row['# pxname']}/{row['svname']}", row["addr"].rpartition(":")
-        is_gateway = row["svname"] in doubtful and row["# pxname"] != API_BACKEND and server != _REDIAL
-        if is_gateway and int(row["scur"]) and port.isdecimal():
-            suspects[server] = host.strip("[]"), int(port)
-    return suspects
+    return {
+        (row["# pxname"], row["svname"]): row["addr"]
+        for row in rows
+        if row["svname"] in doubtful and row["# pxname"].startswith(BACKEND) and int(row["scur"]) and ":" in row["addr"]
+    }
 
 
 async def _send(router: Haproxy, command: str) -> str:

@@ -51,7 +51,7 @@ class TunnelAcceptor:
         self._ports: dict[str, _Port] = {}
         self._opening = asyncio.Lock()
         self._contested: set[bytes] = set()
-        """The hosts whose tunnel is being pinged because of a second one."""
+        """The hosts whose tunnel is being pinged because of a second one. It gets no new connections meanwhile."""
         self._doubled: set[bytes] = set()
         """The hosts whose current tunnel has outlived a second one."""
         self.tunnels: dict[bytes, Tunnel] = {}
@@ -83,10 +83,12 @@ class TunnelAcceptor:
             self._contested.remove(node)
         if not is_alive:
             earlier.close("the host dialed again")
-        elif node not in self._doubled:
+            return True
+        self._release(node)
+        if node not in self._doubled:
             self._doubled.add(node)
             _log.warning("second tunnel refused: two daemons run from copies of one home", host=short(node))
-        return not is_alive
+        return False
 
     async def _run(self, node: bytes, tunnel: Tunnel) -> None:
         self.tunnels[node], tunnel.on_ready = tunnel, partial(self._release, node)
@@ -100,7 +102,7 @@ class TunnelAcceptor:
 
     def _ready(self, node: bytes) -> Tunnel | None:
         tunnel = self.tunnels.get(node)
-        return tunnel if tunnel and tunnel.is_ready and not self.is_stopping else None
+        return tunnel if tunnel and tunnel.is_ready and not self.is_stopping and node not in self._contested else None
 
     def _connect(self, gateway: str, port: _Port) -> asyncio.Protocol:
         if tunnel := self._ready(port.node):
