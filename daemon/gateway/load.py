@@ -1,4 +1,4 @@
-"""Read the engine's load, and report it to routers in the answer to their health checks."""
+"""Let routers balance by load: report the engine's in health checks, and do not fail faster than others succeed."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 import msgspec
+from aiohttp import web
 
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError
 
 LOAD_HEADER: Final = "X-Patchswarm-Load"
+SLOW_FAILURE_HEADER: Final = "X-Patchswarm-Fail-Slowly"
+"""Set by a router that has other requests, and other gateways to give them to."""
 POLL_S: Final = 0.5
+_FAILURE_S: Final = 0.5
+"""Longer than a router takes to notice failures."""
 _TIMEOUT_S: Final = 5.0
 _REPORT: Final = re.compile(r"(\d{1,12}) (\d{1,6}) (\d{1,6}) (\d{1,6}) (100|\d{1,2})", re.ASCII)
 _VLLM_GAUGES: Final = ("num_requests_running", "num_requests_waiting", "kv_cache_usage_perc")
@@ -54,6 +59,15 @@ class _Rank(msgspec.Struct):
 
 class _Loads(msgspec.Struct):
     loads: list[_Rank]
+
+
+async def delay_failure(request: web.Request, response: web.StreamResponse) -> None:
+    """A handler for `on_response_prepare`. A gateway that fails at once would empty the router's queue.
+
+    HAProxy could hold the answer itself, but not in 2.6.12, which Debian 12 has.
+    """
+    if response.status >= 400 and SLOW_FAILURE_HEADER in request.headers:
+        await asyncio.sleep(_FAILURE_S)
 
 
 async def report_load(engine: Engine, gate: AdmissionGate, headers: MutableMapping[str, str]) -> None:

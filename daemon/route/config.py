@@ -1,13 +1,19 @@
 """Validate the endpoint's settings, and write HAProxy's configuration.
 
+HAProxy has one counter for all kinds of retries, and runs no rules between them. So one backend only repeats a
+request, and hands each attempt to the frontend `attempts`, which counts the failed runs and chooses where it goes:
+
+    client -> endpoint -> backend patchswarm-retry -> attempts -> backend patchswarm --------> gateway
+                 |                                     ^    |                                    ^
+                 +------> retry buffer ----------------+    +---> backend patchswarm-direct -----+
+
 To retry a request, HAProxy keeps a copy of its whole buffer until the response begins, however small the request is.
 The buffer size is one setting for the whole process. So the endpoint runs with small buffers, and passes larger
-requests through a second process with large ones, which hands each attempt back:
+requests through the *retry buffer*, a second process with large ones.
 
-    client -> endpoint -> backend patchswarm -> gateway
-                 |               ^
-                 v               |
-              retry buffer -> frontend attempts
+A first attempt goes to the backend `patchswarm`, which balances and queues. Later ones must not, because a gateway that
+refuses requests is the least loaded. They go to `patchswarm-direct`, which has the same servers without limits, and
+tries those that are up one after another.
 
 A virtual host needs its own name as Host, in every attempt. Rules run before a server is chosen, and from version 3.3
 `http-send-name-header` cannot set Host. So a gateway with a host name is then reached through the *relay*, a proxy in
@@ -29,12 +35,30 @@ from typing import Final
 
 from ..errors import BadInputError
 from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, STATUS_HEADER, STREAM_HEADER
+from ..gateway.errors import RAN_HEADER
+from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
 from ..gateway.proxy.router_stop import TAG_HEADER
 from .api import PATHS
 from .workers import is_host
 
 ATTEMPTS: Final = 10
+RUNS: Final = 3
+"""How many attempts may end with the failure of an engine, or of a gateway, that had the request."""
+BALANCES: Final = ("load", "leastconn", "roundrobin")
+BALANCE_VARIABLE: Final = "proc.ps_balance"
+"""Holds one of BALANCES. A configuration of an earlier release lacks it, and all that it stands for."""
 BACKEND: Final = "patchswarm"
+DIRECT: Final = f"{BACKEND}-direct"
+RETRYING: Final = (f"{BACKEND}-retry", f"{BACKEND}-large")
+SLOTS: Final = f"{BACKEND}-slots"
+"""A table of the IDs of the servers that are up, numbered from 0."""
+SLOTS_VARIABLE: Final = "proc.ps_slots"
+REFUSED_VARIABLE: Final = "proc.ps_refused"
+MOVES: Final = f"{BACKEND}-moves"
+"""A table by server ID: gpt0 sessions may leave the server, and gpc0 have asked to."""
+NOBODY: Final = "no:gateway"
+"""A server that answers 503, to empty the queue."""
+METRICS_PATH: Final = "/patchswarm/router/metrics"
 API_BACKEND: Final = f"{BACKEND}-api"
 RELAY: Final = f"{BACKEND}-relay"
 RELAY_VARIABLE: Final = "proc.relay"
@@ -51,10 +75,11 @@ SMALL_BUFFER_BYTES: Final = 64 * 1024
 
 _RESERVE_BYTES: Final = 4096
 """The part of a buffer that HAProxy needs for its own structures and for added headers."""
-_MAX_FILES: Final = 262144
+_MAX_FILES: Final = 524288
 _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _ATTEMPT_HEADER: Final = "X-Patchswarm-Attempt"
+_REQUEST_HEADER: Final = "X-Patchswarm-Request"
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
 _CHECK_TIMEOUT_S: Final = 30
 _MEASURE: Final = """\
@@ -65,13 +90,81 @@ _MEASURE: Final = """\
 _RETRY: Final = f"""\
     retries {ATTEMPTS - 1}
     retry-on conn-failure empty-response junk-response 502 503
-    option redispatch 1"""
+    option redispatch 1
+    # The server's name tells the first attempt from later ones. Each has its own connection, because HAProxy
+    # passes the loss of a reused one on without a response, which would not be counted.
+    http-send-name-header {_ATTEMPT_HEADER}
+    option http-server-close
+    use-server first if TRUE
+    server first {{attempts}} weight 0 pool-max-conn 0
+    server again {{attempts}} pool-max-conn 0"""
+_LIGHT: Final = """\
+    # These generate nothing, so they do not wait in the queue.
+    acl light method GET HEAD OPTIONS DELETE
+    acl light path_end /tokenize /detokenize /cancel /count_tokens"""
+_STICK: Final = f"    stick match var(txn.session) table {BACKEND} unless again"
+_BY_LOAD: Final = f"""\
+    # Only so many sessions leave an overloaded gateway, and each at most once a minute.
+    http-request set-var(txn.moves) var(txn.home),table_gpt0({MOVES})
+    acl may_move var(txn.moves) -m int gt 0
+    http-request track-sc1 var(txn.home) table {MOVES} if may_move !{{ var(txn.session),in_table({BACKEND}-moved) }}
+    http-request set-var(txn.moved) bool(true) if {{ sc_inc_gpc0(1),sub(txn.moves) le 0 }}
+    acl moved var(txn.moved) -m found
+    http-request track-sc2 var(txn.session) table {BACKEND}-moved if moved
+    stick match var(txn.session) unless again || moved
+    # A gateway that fails at once would always be the least loaded, and would empty the queue.
+    http-request set-header {SLOW_FAILURE_HEADER} true if !again {{ nbsrv gt 1 }} {{ be_conn gt 1 }}"""
 _KEEPALIVE: Final = """\
     # Notice a host that vanishes during a long generation.
     option srvtcpka
     srvtcpka-idle 10s
     srvtcpka-intvl 5s
     srvtcpka-cnt 3"""
+
+
+def _error(status: int, kind: str, message: str) -> str:
+    retryable = "true" if status in {502, 503} else "false"
+    body = f'{{"error":{{"type":"{kind}","message":"{message}","code":{status},"retryable":{retryable}}}}}'
+    return f"content-type application/json string '{body}'"
+
+
+_GIVEN_UP: Final = _error(
+    500,
+    "EngineFailedRepeatedly",
+    f"the engine or its gateway failed in each of {RUNS} runs of this request, which may be the cause: "
+    "see the logs of the engines, and do not send it again",
+)
+_ATTEMPT_RULES: Final = f"""\
+    backlog 65535
+    # By request: its failed runs, its attempts, and whether the last one reached nobody.
+    stick-table type binary len 20 size 1m expire 20s store gpc(3)
+    http-request track-sc0 req.hdr({_REQUEST_HEADER}),sha1
+    acl given_up sc_get_gpc(0,0) ge {RUNS}
+    http-request return status 500 {_GIVEN_UP} hdr X-Should-Retry false if given_up
+    http-request set-var(txn.runs) sc_get_gpc(0,0)
+    http-request set-var(txn.attempts) sc_get_gpc(1,0)
+    http-request set-var(txn.unreached) sc_clr_gpc(2,0)
+    # Each attempt takes the next server. A failed run skips a random number, so that requests which shared it part.
+    http-request set-var(txn.others) var({SLOTS_VARIABLE}),sub(1)
+    http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),djb2(1),mod(txn.others),mul(txn.runs),add(txn.attempts)
+    http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),crc32(1),add(txn.slot),mod({SLOTS_VARIABLE})
+    # Gateways of earlier releases say only in the message that the engine had the request.
+    http-response wait-for-body time 1s if {{ status 503 }}
+    http-response set-var(txn.ran) bool(true) if {{ status 503 }} {{ res.hdr({RAN_HEADER}) -m found }}
+    acl lost_engine res.body -m reg '"message":"the engine is not responding .(Server disc|.Errno 104)'
+    http-response set-var(txn.ran) bool(true) if {{ status 503 }} lost_engine
+    http-response set-var(txn.reached) bool(true)
+    http-after-response set-var(txn.runs) sc_inc_gpc(0,0) if {{ status 502 }} || {{ var(txn.ran) -m found }}
+    http-after-response set-var(txn.attempts) sc_inc_gpc(1,0)
+    http-after-response set-var(txn.unreached) sc_inc_gpc(2,0) if {{ status 503 }} !{{ var(txn.reached) -m found }}
+    http-after-response set-header X-Should-Retry false if given_up
+{_LIGHT}
+    acl direct req.hdr({_ATTEMPT_HEADER}) -m str again
+    # Only the other backend notices at once that a server is gone.
+    acl usable var(txn.unreached) -m int eq 0
+    acl has_slots var({SLOTS_VARIABLE}) -m int gt 0
+    use_backend {DIRECT} if has_slots usable direct || has_slots usable light
+    default_backend {BACKEND}"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +178,7 @@ class RouterConfig:
     """
 
     listen: tuple[str, int]
-    balance: str = "roundrobin"
+    balance: str = "load"
     session_header: str = "X-Session-Id"
     retry_buffer_bytes: int = 1024 * 1024
     ca_file: Path | None = None
@@ -102,8 +195,8 @@ class RouterConfig:
         host, port = self.listen
         if not ((is_host(host) or host == "*") and 0 < port < 65536):
             raise BadInputError(f"--listen: {host!r} is not a host name or an IP address", remedy="give HOST:PORT")
-        if self.balance not in {"roundrobin", "leastconn"}:
-            raise BadInputError(f"--balance: {self.balance!r} is neither roundrobin nor leastconn")
+        if self.balance not in BALANCES:
+            raise BadInputError(f"--balance: {self.balance!r} is not one of {', '.join(BALANCES)}")
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,128}", self.session_header):
             raise BadInputError(f"--session-header: {self.session_header!r} is not a header name; use X-Session-Id")
         if not 2**14 <= self.retry_buffer_bytes <= 2**27:
@@ -134,8 +227,8 @@ class RouterConfig:
 
     def connection_limit(self) -> int:
         """Return how many clients are served at once: `max_connections`, unless the limit on files allows fewer."""
-        connections_per_client = 2 if self.needs_relay else 1
-        return min(self.max_connections, (_connection_budget() - self._large_limit()) // connections_per_client)
+        connections_per_client = 3 if self.needs_relay else 2
+        return min(self.max_connections, _connection_budget() // connections_per_client)
 
     def _large_limit(self) -> int:
         """A large request takes two buffers: one as it arrives, and one for the copy."""
@@ -150,7 +243,11 @@ class RouterConfig:
         size = SMALL_BUFFER_BYTES if retry_buffer else self.retry_buffer_bytes
         tls = f" ssl crt {_quote(str(self.tls_cert))}" if self.tls_cert else ""
         is_limited = size > SMALL_BUFFER_BYTES
-        has_room = f" {{ be_conn({BACKEND}) lt {self._large_limit():d} }}" if is_limited else ""
+        has_room = f" {{ be_conn({BACKEND}-retry) lt {self._large_limit():d} }}" if is_limited else ""
+        # An abstract socket stays reachable if HAProxy changes its user or its root directory.
+        suffix = hashlib.sha256(repr((socket, self.listen)).encode()).hexdigest()[:16]
+        attempts = _address(retry_buffer / "attempts.sock") if retry_buffer else f"abns@{BACKEND}-attempts-{suffix}"
+        nobody = f"abns@{BACKEND}-nobody-{suffix}"
         large_route = large_sections = ""
         if retry_buffer:
             large_route = f"""\
@@ -161,21 +258,17 @@ class RouterConfig:
             large_sections = f"""
 backend {BACKEND}-large
     server retry-buffer {_address(retry_buffer / "large.sock")}
-
-frontend attempts
-    bind {_address(retry_buffer / "attempts.sock")} mode 600
-    default_backend {BACKEND}
 """
-        name_header, settings, relay_section = "Host", [], ""
+        name_header, settings, relay_section = "Host", [f"set-var {BALANCE_VARIABLE} str({self.balance})"], ""
         if self.needs_relay:
-            # An abstract socket stays reachable if HAProxy changes its user or its root directory.
-            relay = f"abns@{RELAY}-{hashlib.sha256(repr((socket, self.listen)).encode()).hexdigest()[:16]}"
-            name_header, settings = _SERVER_HEADER, [f"set-var {RELAY_VARIABLE} str({relay})"]
+            relay, name_header = f"abns@{RELAY}-{suffix}", _SERVER_HEADER
+            settings += [f"set-var {RELAY_VARIABLE} str({relay})"]
             relay_section = f"""
 listen {RELAY}
     bind {relay}
     backlog 65535
     retries 0
+    http-reuse always
     http-request set-header Host %[req.fhdr({_SERVER_HEADER})]
     http-request set-timeout server {_CHECK_TIMEOUT_S}s if {{ path /health }}
     use-server %[req.fhdr(Host)] if TRUE
@@ -191,7 +284,7 @@ listen {RELAY}
             naming += [f"http-request set-header X-Patchswarm-Session %[{value},sha1,hex] if {{ {value} -m found }}"]
         rules = "\n    ".join(naming)
         checked = " ".join(f"hdr {header} %[var({name})]" for header, name in VARIABLES.items())
-        session = f"req.fhdr({self.session_header})"
+        common = self._gateway_rules(name_header)
         return f"""\
 {self._preamble(socket, size, *settings)}
 frontend {FRONTEND}
@@ -205,13 +298,14 @@ frontend {FRONTEND}
     clitcpka-cnt 6
     acl stopping var(proc.stopping) -m found
     acl retried var(txn.retried) -m found
-    acl for_api path {" ".join(PATHS)}
+    acl for_api path {" ".join(PATHS)} {METRICS_PATH}
     acl for_api path_beg /workers/
     http-request return status 503 {_error(503, "RouterStopping", "this router is stopping")} if stopping
     # Near the limit, idle connections must not keep other clients waiting.
     http-after-response set-header Connection close if stopping || {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request del-header {ATTEMPTS_HEADER}
     http-request del-header {_ATTEMPT_HEADER}
+    http-request set-header {_REQUEST_HEADER} %[uuid]
     http-request set-header {TAG_HEADER} %[var(proc.tag)]
     # A gateway of another stream or cluster, which may have taken over a server's address, answers 503.
     {rules}
@@ -220,30 +314,58 @@ frontend {FRONTEND}
     # Gateways then wait for a share of wait_s, and answer "version not ready" with 503. The client still sees 409.
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS} if retried
     http-response set-status 409 if {{ res.hdr({STATUS_HEADER}) -m str 409 }}
+    http-after-response set-var({REFUSED_VARIABLE}) var({REFUSED_VARIABLE},0),add(1) if METH_POST {{ status 503 }}
     use_backend {API_BACKEND} if for_api {{ nbsrv({API_BACKEND}) gt 0 }}
 {large_route}\
+    use_backend {BACKEND}-retry if retried
+{_LIGHT}
+    use_backend {DIRECT} if light {{ var({SLOTS_VARIABLE}) -m int gt 0 }}
     default_backend {BACKEND}
 
+backend {BACKEND}-retry
+{_RETRY.format(attempts=attempts)}
+
+frontend attempts
+    bind {attempts}{" mode 600" if retry_buffer else ""}
+{_ATTEMPT_RULES}
+
 backend {BACKEND}
-    balance {self.balance}
+    balance {"roundrobin" if self.balance == "roundrobin" else "leastconn"}
     stick-table type binary len 20 size 256k expire 24h
-    http-request set-var(txn.session) req.fhdr(X-SMG-Routing-Key),sha1
-    http-request set-var(txn.session) {session},sha1 if {{ {session} -m found }}
-    stick match var(txn.session) unless {{ req.hdr({_ATTEMPT_HEADER}) -m str again }}
-    stick store-request var(txn.session)
-{_RETRY}
-    http-request disable-l7-retry unless {{ var(txn.retried) -m found }}
-    # A server is named after its URL's authority, which a virtual host needs in requests and in checks.
-    http-send-name-header {name_header}
+    retries {ATTEMPTS - 1}
+    option redispatch 1
+    timeout queue 4h
+{common}
+{_STICK if self.balance == "roundrobin" else _BY_LOAD}
     option httpchk
     # Without this rule, 3.3 and later would also send Host as SNI.
     http-check connect default
     http-check send meth GET uri /health?held=ok&restarting=ok ver HTTP/1.1 hdr Host %[srv_name] {checked}
-{_KEEPALIVE}
-    # A host could otherwise redirect the trainer's own client to a control call.
-    http-response del-header Location
-    http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}
-    http-response set-header X-Patchswarm-Gateway %s unless {{ srv_name -m sub : }}
+    http-check expect status 200-399 on-success "load %[res.fhdr({LOAD_HEADER})]"
+    server {NOBODY} {nobody} backup non-stick disabled
+    # Holds requests while every tunnel is being dialed again.
+    server redial 127.0.0.1:1 backup non-stick disabled
+
+backend {DIRECT}
+    balance roundrobin
+    retries 0
+{common}
+{_STICK}
+    stick match var(txn.slot) table {SLOTS}
+
+backend {SLOTS}
+    stick-table type integer size 64k store server_id
+
+backend {MOVES}
+    stick-table type integer size 64k expire 5s store gpt0,gpc0
+
+backend {BACKEND}-moved
+    stick-table type binary len 20 size 256k expire 60s
+
+frontend {BACKEND}-nobody
+    bind {nobody}
+    backlog 65535
+    option http-buffer-request
 {relay_section}
 backend {API_BACKEND}
     balance roundrobin
@@ -254,8 +376,28 @@ backend {BACKEND}-ca
     server unused unix@/dev/null disabled ssl verify required ca-file {_quote(trust(self.ca_file))}
 """
 
+    def _gateway_rules(self, name_header: str) -> str:
+        """Return what both backends with gateways have in common."""
+        session = f"req.fhdr({self.session_header})"
+        return f"""\
+    http-reuse always
+    http-request del-header {_REQUEST_HEADER}
+    http-request set-var(txn.session) req.fhdr(X-SMG-Routing-Key),sha1
+    http-request set-var(txn.session) {session},sha1 if {{ {session} -m found }}
+    http-request set-var(txn.home) var(txn.session),table_server_id({BACKEND})
+    acl again req.hdr({_ATTEMPT_HEADER}) -m str again
+    # A late answer from a session's former gateway must not bring it back there.
+    stick store-response var(txn.session) table {BACKEND} if {{ status lt 500 }} !{{ srv_id,sub(txn.home) eq 0 }}
+    # A server is named after its URL's authority, which a virtual host needs in requests and in checks.
+    http-send-name-header {name_header}
+{_KEEPALIVE}
+    # A host could otherwise redirect the trainer's own client to a control call.
+    http-response del-header Location
+    http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}
+    http-response set-header X-Patchswarm-Gateway %s unless {{ srv_name -m sub : }}"""
+
     def render_retry_buffer(self, socket: Path, folder: Path) -> str:
-        """Return the second process's configuration. The server's name tells the first attempt from later ones."""
+        """Return the second process's configuration."""
         return f"""\
 {self._preamble(socket, self.retry_buffer_bytes, "nbthread 2")}
 listen retry-buffer
@@ -265,11 +407,7 @@ listen retry-buffer
     acl retried var(req.size) -m int le {self.retry_buffer_bytes:d}
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS} if retried
     http-request disable-l7-retry unless retried
-{_RETRY}
-    http-send-name-header {_ATTEMPT_HEADER}
-    use-server first if TRUE
-    server first {_address(folder / "attempts.sock")} weight 0
-    server again {_address(folder / "attempts.sock")}
+{_RETRY.format(attempts=_address(folder / "attempts.sock"))}
 """
 
     def _preamble(self, socket: Path, request_bytes: int, *more: str) -> str:
@@ -292,6 +430,7 @@ defaults
     timeout client {_MAX_TIMEOUT_S}s
     timeout server {max(round((self.read_timeout_s or _MAX_TIMEOUT_S) * 1000), 1):d}ms
     timeout http-request 5m
+    http-error status 502 {_error(502, "GatewayLost", "the connection to the gateway broke before it had answered")}
     http-error status 503 {_error(503, "NoGateway", "no gateway is ready: see patchswarm fleet")}
     http-error status 504 {_error(504, "RouterTimeout", too_slow)} hdr X-Should-Retry false
 """
@@ -307,12 +446,6 @@ def _connection_budget() -> int:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     files = _MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_FILES)
     return (files - min(files // 8, 4096)) // 2
-
-
-def _error(status: int, kind: str, message: str) -> str:
-    retryable = "true" if status == 503 else "false"
-    body = f'{{"error":{{"type":"{kind}","message":"{message}","code":{status},"retryable":{retryable}}}}}'
-    return f"content-type application/json string '{body}'"
 
 
 def _quote(text: str) -> str:

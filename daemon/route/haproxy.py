@@ -16,6 +16,7 @@ import re
 import shutil
 import signal
 import tempfile
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -24,7 +25,26 @@ from typing import Final
 import structlog
 
 from ..errors import ConfigError, DaemonError, Exit
-from .config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, VARIABLES, RouterConfig, trust
+from ..gateway.load import LoadReport
+from .config import (
+    API_BACKEND,
+    ATTEMPTS,
+    BACKEND,
+    BALANCE_VARIABLE,
+    DIRECT,
+    FRONTEND,
+    MOVES,
+    NOBODY,
+    REFUSED_VARIABLE,
+    RELAY,
+    RELAY_VARIABLE,
+    RETRYING,
+    SLOTS,
+    SLOTS_VARIABLE,
+    VARIABLES,
+    RouterConfig,
+    trust,
+)
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
@@ -39,6 +59,8 @@ _OLDEST: Final = (2, 6)
 _INSTALL: Final = "install 2.6 or later, for example 'apt install haproxy'"
 _CHECK: Final = "check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
 _TIMEOUT_S: Final = 30.0
+_BATCH: Final = 100
+"""Commands in one line, which must fit into HAProxy's buffer."""
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -62,6 +84,44 @@ class _Server:
         return port == worker.port and ipaddress.ip_address(ip) == ipaddress.ip_address(worker.ip)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerStats:
+    """A gateway as HAProxy sees it. `succeeded` and `failed` count its answers to first attempts."""
+
+    name: str
+    id: int
+    is_up: bool = True
+    is_silent: bool = False
+    """Whether its last check brought no answer, so that `report` is unknown."""
+    requests: int = 0
+    retries: int = 0
+    """Further requests that it has, which have bypassed `limit`."""
+    queued: int = 0
+    """Requests of its sessions that wait for it."""
+    limit: int = 0
+    weight: int = 1
+    succeeded: int = 0
+    failed: int = 0
+    report: LoadReport | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stats:
+    """HAProxy's counters. `balance` is "" for a configuration of an earlier release."""
+
+    balance: str = ""
+    servers: tuple[ServerStats, ...] = ()
+    queued: int = 0
+    """Requests that wait for any gateway."""
+    refused: int = 0
+    """POST requests that got 503 so far."""
+
+    @property
+    def waiting(self) -> int:
+        """All requests that wait in HAProxy."""
+        return self.queued + sum(each.queued for each in self.servers)
+
+
 class Haproxy:
     """The runtime API of one HAProxy. `ca_file` verifies https gateways; None uses the system's CAs."""
 
@@ -77,6 +137,9 @@ class Haproxy:
         self._process = process
         self._retry_buffer = retry_buffer
         self._last_id = _FIRST_ID
+        self._slots: list[int] = []
+        self.first_limit = 0
+        """How many requests a server may have at first; 0 for any number."""
 
     def check_running(self) -> None:
         """Raise RouterError if an HAProxy that was started here has exited."""
@@ -106,29 +169,77 @@ class Haproxy:
         wanted = {_name(worker): worker for worker in sorted(workers, key=lambda each: (each.tls, each.url))}
         relay = await self._relay()
         present, unused = await self._gateways(relay)
+        direct = await self._state(DIRECT) if await self._variable(BALANCE_VARIABLE) else None
         self._last_id = max([self._last_id, *(each.id for each in (*present.values(), *unused.values()))])
+        slots = {name: each.id for name, each in present.items() if each.is_up}
         # The address of a server can be edited, but it must be deleted before it can switch to or from TLS.
         outdated = {name for name, each in present.items() if name not in wanted or each.tls != wanted[name].tls}
         refused = None
         for name, worker in wanted.items():
             server = present.get(name)
-            if name in outdated or name in unused or (server and server.is_enabled and server.is_at(worker)):
+            is_waiting = name in outdated or name in unused or (not server and name in (direct or ()))
+            if is_waiting or (server and server.is_enabled and server.is_at(worker)):
                 continue
             check_first = worker.tls if unproven is None else worker in unproven
             try:
-                await self._enable(name, worker, server, relay, check_first=check_first)
+                await self._enable(name, worker, server, relay, direct, check_first=check_first)
             except RouterError as error:  # raised last, so that one server does not hold up the others
                 refused = error
+            else:
+                slots.pop(name, None)
+                slots |= {} if check_first else {name: server.id if server else self._last_id}
+        if direct is not None:
+            await self._number(sorted(number for name, number in slots.items() if name not in outdated))
+        for name in (direct or {}).keys() - (present.keys() - outdated):
+            await self._send(f"disable server {DIRECT}/{name}; del server {DIRECT}/{name}")
         for name in outdated:
             if present[name].is_enabled:
                 await self._run(f"disable server {BACKEND}/{name}")
                 _log.info("gateway removed", server=name)
-            else:
+            elif name not in (direct or ()):
                 await self._send(f"del server {BACKEND}/{name}")  # refused until its last request has ended
         for name in unused:
             await self._send(f"disable server {RELAY}/{name}; del server {RELAY}/{name}")
         if refused is not None:
             raise refused
+
+    async def stats(self) -> Stats:
+        """Return the current counters. Raises RouterError."""
+        balance = await self._variable(BALANCE_VARIABLE)
+        *rows, total = await self._rows(f"{BACKEND} 6 -1")  # the servers, and then the backend
+        twins = await self._rows(f"{DIRECT} 4 -1") if balance else []
+        retries = {row["svname"]: int(row["scur"]) for row in twins}
+        servers = tuple(
+            ServerStats(
+                name=row["svname"],
+                id=int(row["sid"]),
+                is_up=row["status"].startswith("UP"),
+                is_silent=not row["last_chk"].startswith("load"),
+                requests=int(row["scur"]),
+                retries=retries.get(row["svname"], 0),
+                queued=int(row["qcur"]),
+                limit=int(row["slim"] or 0),
+                weight=int(row["weight"]),
+                succeeded=int(row["hrsp_2xx"]),
+                failed=int(row["hrsp_4xx"]) + int(row["hrsp_5xx"]) + int(row["eresp"]),
+                report=LoadReport.parse(row["last_chk"].removeprefix("load ")),
+            )
+            for row in rows
+            if int(row["sid"]) >= _FIRST_ID
+        )
+        refused = int(await self._variable(REFUSED_VARIABLE) or 0)
+        return Stats(balance=balance, servers=servers, queued=int(total["qcur"]), refused=refused)
+
+    async def steer(self, limits: Mapping[str, int], weights: Mapping[str, int], moves: Mapping[int, int]) -> None:
+        """Set servers' limits and weights by name, and by ID how many sessions may leave each. Raises RouterError."""
+        commands = [f"set weight {BACKEND}/{name} {weight:d}" for name, weight in weights.items()]
+        commands += [f"set maxconn server {BACKEND}/{name} {limit:d}" for name, limit in limits.items()]
+        commands += [f"set table {MOVES} key {key:d} data.gpt0 {count:d} data.gpc0 0" for key, count in moves.items()]
+        await self._run_all(commands)
+
+    async def refuse_queued(self, *, refuse: bool) -> None:
+        """Begin or cease to answer the queued requests with 503 while no server is up. Raises RouterError."""
+        await self._run(f"{'enable' if refuse else 'disable'} server {BACKEND}/{NOBODY}")
 
     async def point_api_at(self, port: int) -> None:
         """Send the router's own routes to a loopback port. Raises RouterError."""
@@ -167,8 +278,9 @@ class Haproxy:
 
     async def running_requests(self) -> int:
         """Return the number of requests in the backends. Raises RouterError."""
-        rows = csv.DictReader((await self._run("show stat -1 2 -1", "scur")).splitlines())
-        return sum(int(row["scur"]) for row in rows if row["# pxname"] != RELAY)  # health checks pass the relay too
+        now = Counter({row["# pxname"]: int(row["scur"]) for row in await self._rows("-1 2 -1")})
+        # Most are in a backend that retries, and also in one with gateways.
+        return max(sum(now[each] for each in RETRYING), now[BACKEND] + now[DIRECT]) + now[API_BACKEND]
 
     async def version(self) -> tuple[int, int]:
         """Return the major and minor version. Raises ConfigError if it is too old, or RouterError."""
@@ -176,8 +288,22 @@ class Haproxy:
 
     async def _relay(self) -> str:
         """Return the relay's address, or "" if the configuration has none."""
-        found = re.search(r"value=<(.+)>", await self._send(f"get var {RELAY_VARIABLE}"))
+        return await self._variable(RELAY_VARIABLE)
+
+    async def _variable(self, name: str) -> str:
+        found = re.search(r"value=<(.+)>", await self._send(f"get var {name}"))
         return found[1] if found else ""
+
+    async def _rows(self, selection: str) -> list[dict[str, str]]:
+        return list(csv.DictReader((await self._run(f"show stat {selection}", "scur")).splitlines()))
+
+    async def _number(self, ids: list[int]) -> None:
+        """Make these the servers that later attempts go to."""
+        if ids != self._slots or await self._variable(SLOTS_VARIABLE) != str(len(ids)):
+            commands = [f"set table {SLOTS} key {slot} data.server_id {each}" for slot, each in enumerate(ids)]
+            await self._run_all(commands)
+            await self._run(f"experimental-mode on; set var {SLOTS_VARIABLE} int({len(ids)})")
+            self._slots = ids
 
     async def _gateways(self, relay: str) -> tuple[dict[str, _Server], dict[str, _Server]]:
         """Return the backend's servers with their gateways' addresses, and the relay's servers that none leads to."""
@@ -203,23 +329,41 @@ class Haproxy:
         return servers
 
     async def _enable(
-        self, name: str, worker: Worker, present: _Server | None, relay: str, *, check_first: bool
+        self,
+        name: str,
+        worker: Worker,
+        present: _Server | None,
+        relay: str,
+        direct: Mapping[str, _Server] | None,
+        *,
+        check_first: bool,
     ) -> None:
-        server = f"{BACKEND}/{name}"
+        server, twin = f"{BACKEND}/{name}", f"{DIRECT}/{name}"
         changes = ["state drain", "health down"] if check_first else []
         commands = [f"enable health {server}", *(f"set server {server} {each}" for each in (*changes, "state ready"))]
+        if self.first_limit:
+            commands.insert(0, f"set maxconn server {server} {self.first_limit:d}")
+        options = self._options(worker)
+        is_relayed = bool(relay) and worker.is_named and not worker.tunnel
         if present is None:
             self._last_id += 1
-            options = self._options(worker)
-            if relay and worker.is_named and not worker.tunnel:
+            if is_relayed:
                 # With no weight, it never gets a request that names another host.
                 add = f"add server {RELAY}/{name} {options} weight 0 id {self._last_id}"
                 await self._run(f"{add}; enable server {RELAY}/{name}", "New server registered")
-                options = relay
-            commands.insert(0, f"add server {server} {options} {_CHECK} id {self._last_id}")
+            # A server that refuses connections has the fewest of them, so it must go down at once.
+            check = f"{_CHECK} observe layer4 error-limit {1 if worker.tunnel else 2} on-error mark-down"
+            commands.insert(0, f"add server {server} {relay if is_relayed else options} {check} id {self._last_id}")
         elif not present.is_at(worker):
-            last = f"{RELAY}/{name}" if present.is_relayed else server
-            await self._run(f"set server {last} addr {worker.ip} port {worker.port:d}", "changed")
+            moved = [f"{RELAY}/{name}"] if present.is_relayed else [server, *([twin] if name in (direct or ()) else [])]
+            for each in moved:
+                await self._run(f"set server {each} addr {worker.ip} port {worker.port:d}", "changed")
+        if direct is not None:
+            if name not in direct:
+                number = present.id if present else self._last_id
+                add = f"add server {twin} {relay if is_relayed else options} id {number}"
+                await self._run(add, "New server registered")
+            commands.append(f"enable server {twin}")
         # In one go, so that the first check is not skipped.
         await self._run("; ".join(commands), "" if present else "New server registered")
 
@@ -239,6 +383,10 @@ class Haproxy:
                 # sends none in every version, while 3.3.0 refuses `no-sni-auto` in `add server`.
                 options += " sni var(proc.no_sni)"
         return options
+
+    async def _run_all(self, commands: list[str]) -> None:
+        for start in range(0, len(commands), _BATCH):
+            await self._run("; ".join(commands[start : start + _BATCH]))
 
     async def _run(self, command: str, success: str = "") -> str:
         reply = await self._send(command)

@@ -5,23 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 import structlog
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
-from ..client.fleet import RouterRegistration, Tunnels
+from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
+from ..gateway.drivers.routes import PAUSES
 from ..gateway.proxy.router_stop import tag_of
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
 from .api import FleetApi, Target
 from .caller import Caller
+from .config import METRICS_PATH
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .identity import identify
+from .metrics import render_metrics
+from .steering import Steering
 from .workers import AddressFilter, Worker, WorkerSelector
 
 _log: Final = structlog.get_logger(__name__)
@@ -45,6 +50,8 @@ class _Syncer:
         self._up: set[Worker] = set()
         self._failures: dict[str, str] = {}
         self._syncing = asyncio.Lock()
+        self._fleet: FleetStatus | None = None
+        self._steering = Steering()
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
         self._caller = Caller(stream, selector.me)
@@ -60,6 +67,8 @@ class _Syncer:
             if api_port:
                 with self._warning("the router's own routes, such as /workers, are not served"):
                     await router.point_api_at(api_port)
+            with self._warning("requests are not balanced by load"):
+                await self._steering.step(router)
             await self.sync()
             await asyncio.sleep(SYNC_S)
 
@@ -72,7 +81,7 @@ class _Syncer:
                     fleet, up = await self._client.fleet(self._stream), await self.router.up(self._workers)
                     for worker in up - self._up:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
-                    self._up = up
+                    self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
                     await self.router.sync(self._workers, self._selector.unproven())
             router = RouterRegistration(
@@ -94,6 +103,24 @@ class _Syncer:
         with contextlib.suppress(LocalError, TimeoutError):
             async with asyncio.timeout(1):
                 await self._client._register_router(self._name, None)  # noqa: SLF001
+
+    def extend(self, app: web.Application) -> None:
+        """Add what concerns HAProxy's queue and counters to the router's own routes."""
+
+        @web.middleware
+        async def release_queue(request: web.Request, handler: Handler) -> web.StreamResponse:
+            if self.router is not None and (request.path in PAUSES or "/abort_request" in request.path):
+                with self._warning("a pause or an abort misses the queued requests"):
+                    await self._steering.release(self.router)
+            return await handler(request)
+
+        async def metrics(_request: web.Request) -> web.Response:
+            serving = sum(each.listed for each in self._targets().values())
+            body = render_metrics(self._stream, self._steering.stats, self._fleet, serving)
+            return web.Response(body=body, content_type="text/plain", charset="utf-8")
+
+        app.middlewares.append(release_queue)
+        app.router.add_get(METRICS_PATH, metrics)
 
     def _targets(self) -> dict[str, Target]:
         return {
@@ -125,8 +152,11 @@ async def keep_synced(client: AsyncClient, stream: str, selector: WorkerSelector
 
 
 @contextlib.asynccontextmanager
-async def _serve_api(api: FleetApi) -> AsyncIterator[int]:
-    runner = web.AppRunner(api.application(), handler_cancellation=True, access_log=None, shutdown_timeout=1)
+async def _serve_api(
+    api: FleetApi, extend: Callable[[web.Application], None] = lambda _app: None
+) -> AsyncIterator[int]:
+    extend(app := api.application())
+    runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=1)
     await runner.setup()
     try:
         await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -148,6 +178,7 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
             if running := await router.running_requests():
                 _log.warning("aborting requests", requests=running)
                 await router.sync([])  # or the ended requests would be retried
+                await router.refuse_queued(refuse=True)
                 await syncer.api.end_requests(syncer.secret)
                 await _until_idle(router)
             await router.finish()
@@ -187,7 +218,7 @@ async def route(
             syncer = _Syncer(client, stream, selector, config)
             stack.push_async_callback(syncer.deregister)
             await syncer.sync()  # barriers wait for this router before it can answer 503
-            api_port = await stack.enter_async_context(_serve_api(syncer.api))
+            api_port = await stack.enter_async_context(_serve_api(syncer.api, syncer.extend))
             router = await stack.enter_async_context(haproxy)
             await router.version()
             await router.servers()

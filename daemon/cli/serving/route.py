@@ -26,7 +26,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
     metavar="N",
     help="Leave out gateways more than N versions behind the freshest one.",
 )
-@click.option("--balance", type=click.Choice(["roundrobin", "leastconn"]), default="roundrobin", help="Balancing rule.")
+@click.option(
+    "--balance",
+    type=click.Choice(["load", "leastconn", "roundrobin"]),
+    default="load",
+    help="With load, requests wait in the router while every engine is full. leastconn sends them on at once.",
+)
 @click.option("--session-header", default="X-Session-Id", metavar="NAME", help="Equal values stay on one gateway.")
 @click.option(
     "--retry-buffer", "retry_buffer_bytes", type=options.SIZE, default="1MiB", help="Largest retried request."

@@ -414,7 +414,7 @@ async def test_an_unusable_haproxy_is_named_before_it_is_started(root, monkeypat
 def test_the_relay_always_has_files_for_the_clients_that_were_accepted(monkeypatch):
     monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 4096))
     direct, relayed = (RouterConfig(listen=("*", 1), haproxy_version=each) for each in ((3, 2), (3, 3)))
-    assert relayed.connection_limit() == direct.connection_limit() // 2
+    assert relayed.connection_limit() == direct.connection_limit() * 2 // 3
 
 
 @pytest.mark.parametrize(

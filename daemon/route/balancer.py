@@ -1,0 +1,160 @@
+"""Decide how many requests each gateway may have, which gateways get none for now, and how many sessions move.
+
+HAProxy gives a request to the gateway with the fewest. That alone would split a burst evenly, whatever the hosts'
+speeds. So each gateway is limited to a little more than its engine runs at once. The rest waits in HAProxy, and goes
+to whichever gateway finishes a request.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+from ..gateway.load import LoadReport
+from .haproxy import ServerStats, Stats
+
+UNLIMITED: Final = 1_000_000
+"""A server without any limit would take nothing from the queue."""
+FIRST_LIMIT: Final = 64
+_SPARE: Final = 4
+"""The least number of requests that may wait in an engine, so that it never waits for the router."""
+_FAILURES: Final = 3
+_FIRST_REST_S: Final = 1.0
+_LAST_REST_S: Final = 16.0
+_TRIAL_S: Final = 2.0
+_MOVE_EVERY_S: Final = 1.0
+_CROWD: Final = 8
+"""With fewer requests than this, an engine is overloaded only if some of them wait."""
+
+
+@dataclass(slots=True)
+class Plan:
+    """Changes to make: limits and weights by server name, and by server ID how many sessions may leave."""
+
+    limits: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)
+    moves: dict[int, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Host:
+    seen: ServerStats
+    limit: int = FIRST_LIMIT
+    report: LoadReport | None = None
+    failures: int = 0
+    """By how many its failures have exceeded its successes since it last had more of those."""
+    rest_s: float = 0.0
+    rests_until_s: float = -math.inf
+    trial_until_s: float = -math.inf
+    was_overloaded: bool = False
+
+    @property
+    def own(self) -> int:
+        """The requests that it has from this router."""
+        return self.seen.requests + self.seen.retries
+
+    @property
+    def demand(self) -> int:
+        """The requests that it has from all routers, and those that wait for it here."""
+        return max(self.own, self.report.requests if self.report else 0) + self.seen.queued
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self.report and self.report.waiting)
+
+    def observe(self, server: ServerStats, now_s: float) -> None:
+        before, self.seen = self.seen, server
+        if server.report and server.report != self.report:
+            self._fit(server.report)
+        self.report = self.report if server.is_silent else server.report
+        succeeded, failed = server.succeeded - before.succeeded, server.failed - before.failed
+        if now_s < self.rests_until_s:
+            return
+        if succeeded > failed:
+            self.failures, self.rest_s, self.trial_until_s = 0, 0.0, -math.inf
+        elif now_s < self.trial_until_s and not (failed or server.requests):
+            self.trial_until_s = now_s + _TRIAL_S  # it has not been tried yet
+        self.failures = max(0, self.failures + failed - succeeded)
+        if self.failures >= (1 if now_s < self.trial_until_s else _FAILURES):
+            self.failures, self.rest_s = 0, min(max(2 * self.rest_s, _FIRST_REST_S), _LAST_REST_S)
+            self.rests_until_s = now_s + self.rest_s
+            self.trial_until_s = self.rests_until_s + _TRIAL_S
+
+    def _fit(self, report: LoadReport) -> None:
+        """Double the limit until requests wait in the engine. Then take this router's share of what it can run."""
+        if not report.waiting:
+            self.limit = max(self.limit, 2 * self.seen.requests)
+            return
+        spare = max(_SPARE, report.running // 4)
+        share = min(self.own, report.requests) * (report.running + spare) / (report.running + report.waiting)
+        fitting = max(math.ceil(share) - self.seen.retries, _SPARE)
+        # Requests also wait for a moment while others are prefilled, so one report is not enough to lower it.
+        is_full = report.waiting > spare and self.has_backlog
+        self.limit = fitting if is_full else max(self.limit, fitting)
+
+
+class Balancer:
+    """Turns HAProxy's counters into changes of its settings. It does no I/O."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[int, _Host] = {}
+        self._moves_due_s = self._open_until_s = -math.inf
+        self._leaving: set[int] = set()
+        self.first_limit = 0
+        """The limit for a server that is added now."""
+
+    def open_until(self, until_s: float) -> None:
+        """Let no request wait in the router until then."""
+        self._open_until_s = until_s
+
+    def plan(self, stats: Stats, now_s: float) -> Plan:
+        """Return what to change."""
+        if stats.balance not in {"load", "leastconn"}:
+            self.first_limit = 0
+            return Plan()
+        self._hosts = {each.id: self._hosts.get(each.id) or _Host(each) for each in stats.servers}
+        for server in stats.servers:
+            self._hosts[server.id].observe(server, now_s)
+        up = [each for each in self._hosts.values() if each.seen.is_up]
+        # If most gateways fail, the requests are to blame.
+        failing = [each for each in up if now_s < each.trial_until_s]
+        failing = sorted(failing, key=lambda each: -each.rest_s)[: len(up) // 2]
+        suspects = {each.seen.id for each in failing}
+        resting = {each.seen.id for each in failing if now_s < each.rests_until_s}
+        # A gateway that reports no load can have no limit, and would then get all that the others cannot take.
+        is_open = now_s < self._open_until_s
+        is_queueing = stats.balance == "load" and not is_open and all(each.report or each.seen.is_silent for each in up)
+        self.first_limit = FIRST_LIMIT if is_queueing else UNLIMITED
+        plan = Plan(moves=self._moves([each for each in up if each.seen.id not in suspects], now_s))
+        for number, host in self._hosts.items():
+            server = host.seen
+            limit = min(host.limit, UNLIMITED) if is_queueing else UNLIMITED
+            if not is_queueing and stats.queued:  # or the first to lose its limit would take the whole queue
+                limit = server.requests + server.queued + math.ceil(stats.queued / max(len(up) - len(resting), 1))
+            elif number in suspects - resting and stats.queued:
+                limit = min(limit, server.requests + 1)
+            if limit != server.limit:
+                plan.limits[server.name] = limit
+            if (weight := int(number not in resting)) != min(server.weight, 1):
+                plan.weights[server.name] = weight
+        return plan
+
+    def _moves(self, hosts: list[_Host], now_s: float) -> dict[int, int]:
+        """Close a part of the gap between overloaded and idle gateways, which is measured again a second later."""
+        if now_s < self._moves_due_s:
+            return {}
+        self._moves_due_s = now_s + _MOVE_EVERY_S
+        moves = dict.fromkeys(self._leaving, 0)
+        calm = [each.demand for each in hosts if not each.has_backlog]
+        least, mean = min(calm, default=math.inf), sum(each.demand for each in hosts) / max(len(hosts), 1)
+        room = sum(max(mean - each, 0) for each in calm) / 2
+        for host in sorted(hosts, key=lambda each: -each.demand):
+            demand, was_overloaded = host.demand, host.was_overloaded
+            host.was_overloaded = demand > 2 * least + 1 if host.has_backlog else demand >= max(_CROWD, 4 * least)
+            if host.was_overloaded and was_overloaded and room > 0:
+                share = (host.own + host.seen.queued) / demand  # the other routers move theirs
+                moves[host.seen.id] = math.ceil(share * min((demand - least) / 4, room))
+                room -= min((demand - least) / 4, room)
+        self._leaving = {number for number, count in moves.items() if count}
+        return moves

@@ -1,0 +1,62 @@
+"""Apply the balancer's decisions to HAProxy, and see to it that no request stays in its queue for ever."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import structlog
+
+from .balancer import Balancer
+from .haproxy import Haproxy, Stats
+
+_log: Final = structlog.get_logger(__name__)
+
+_NOBODY_S: Final = 10.0
+"""How long queued requests wait while no gateway is up."""
+_OPEN_S: Final = 5.0
+_ARRIVAL_S: Final = 0.5
+_ARRIVAL_EACH_S: Final = 0.002
+"""The time for released requests to reach the engines, and its increase with each one that a gateway gets."""
+
+
+class Steering:
+    """Steers one HAProxy. `stats` are its last counters."""
+
+    def __init__(self) -> None:
+        self.stats = Stats()
+        self._balancer = Balancer()
+        self._stepping = asyncio.Lock()
+        self._any_up_s = time.monotonic()
+        self._is_refusing: bool | None = None
+
+    async def step(self, router: Haproxy) -> None:
+        """Read the counters and act on them. Raises RouterError."""
+        async with self._stepping:
+            stats = self.stats = await router.stats()
+            now_s = time.monotonic()
+            plan = self._balancer.plan(stats, now_s)
+            router.first_limit = self._balancer.first_limit
+            await router.steer(plan.limits, plan.weights, plan.moves)
+            for name, weight in plan.weights.items():
+                _log.info(
+                    "gateway tried again" if weight else "gateway fails requests, and gets no new ones", server=name
+                )
+            if not stats.queued or any(each.is_up for each in stats.servers):
+                self._any_up_s = now_s
+            is_refusing = now_s > self._any_up_s + _NOBODY_S
+            if stats.balance and is_refusing != self._is_refusing:
+                await router.refuse_queued(refuse=is_refusing)
+                self._is_refusing = is_refusing
+
+    async def release(self, router: Haproxy) -> None:
+        """Send the queued requests to the gateways, where a pause or an abort can reach them. Raises RouterError."""
+        if not self.stats.balance:
+            return
+        self._balancer.open_until(time.monotonic() + _OPEN_S)
+        await self.step(router)
+        if queued := self.stats.waiting:
+            await self.step(router)
+            each = queued / max(sum(server.is_up for server in self.stats.servers), 1)
+            await asyncio.sleep(min(_ARRIVAL_S + _ARRIVAL_EACH_S * each, _OPEN_S))
