@@ -31,8 +31,8 @@ class Steering:
         self._any_up_s = time.monotonic()
         self._is_refusing: bool | None = None
 
-    async def step(self, router: Haproxy) -> None:
-        """Read the counters and act on them. Raises RouterError."""
+    async def step(self, router: Haproxy, *, expects_tunnels: bool = False) -> None:
+        """Read the counters and act on them. Queued requests wait on while it `expects_tunnels`. Raises RouterError."""
         async with self._stepping:
             stats = self.stats = await router.stats()
             now_s = time.monotonic()
@@ -43,7 +43,7 @@ class Steering:
                 _log.info(
                     "gateway tried again" if weight else "gateway fails requests, and gets no new ones", server=name
                 )
-            if not stats.queued or any(each.is_up for each in stats.servers):
+            if expects_tunnels or not stats.queued or any(each.is_up for each in stats.servers):
                 self._any_up_s = now_s
             is_refusing = now_s > self._any_up_s + _NOBODY_S
             if stats.balance and is_refusing != self._is_refusing:
