@@ -1,0 +1,111 @@
+"""The router's metrics, and the query of the autoscaling example in a real Prometheus."""
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import aiohttp
+import pytest
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.single import head_of, member_of
+from local_fleet import free_port
+from prometheus_client.parser import text_string_to_metric_families
+
+from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.fleet import Registration
+from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.gateway.load import LoadReport
+from patchswarm.daemon.route.config import METRICS_PATH
+from patchswarm.daemon.route.haproxy import RouterConfig, ServerStats, Stats, find_haproxy, run_haproxy
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.metrics import render_metrics
+from patchswarm.daemon.route.workers import WorkerSelector
+
+
+def samples(text):
+    return [each for family in text_string_to_metric_families(text) for each in family.samples]
+
+
+def values(text):
+    return {
+        each.labels.get("state") or each.name.removeprefix("patchswarm_route_"): each.value for each in samples(text)
+    }
+
+
+async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(root, monkeypatch):
+    try:
+        find_haproxy()
+    except ConfigError:
+        pytest.skip("haproxy is not installed")
+    monkeypatch.setattr("patchswarm.daemon.route.haproxy._CHECK", "check inter 100ms rise 1 fall 2")
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        head, config = await enter(head_of(root)), RouterConfig(listen=("127.0.0.1", free_port()))
+        selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
+        syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), host.STREAM, selector, config)
+        api_port, haproxy = await enter(_serve_api(syncer.api, syncer.extend)), await enter(run_haproxy(config))
+        await haproxy.point_api_at(api_port)
+        task = asyncio.create_task(syncer.run(haproxy, api_port))
+        stack.push_async_callback(asyncio.wait, [task])
+        stack.callback(task.cancel)
+        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+
+        async def shown(**expected):
+            async with asyncio.timeout(60):
+                while not (now := values((await router.ask(METRICS_PATH)).body.decode())).items() >= expected.items():  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            return now
+
+        assert set((await shown()).values()) == {0}
+        assert (await router.generate()).status == 503
+        await shown(refused_requests_total=1)
+        write_weights(root / "v1", 1)
+        await head.publish(host.STREAM, root / "v1")
+        member, engine = await enter(member_of(head, root)), await enter(ContractSglang())
+        client = await enter(AsyncClient(member.config.local.socket))
+        starting = Registration(streams={host.STREAM: None}, problem="starting", restarting=True, ttl_s=600)
+        await client.register_gateway("starting", starting)
+        await enter(host.gateway(member.config.local.socket, engine_url=engine.url))
+        await shown(serving=1, loading=1, unavailable=0)
+        await engine.allow(0)
+        requests = asyncio.gather(*(router.generate() for _ in range(3)))
+        await shown(engine_running_requests=3, engine_waiting_requests=0)
+        await engine.allow(None)
+        assert {each.status for each in await requests} == {200}
+        await shown(engine_running_requests=0)
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+def test_the_example_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path):
+    page = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
+    example = pytest.importorskip("yaml").safe_load(re.search(r"```yaml\n(apiVersion: keda.*?)```", page, re.DOTALL)[1])
+    reports = LoadReport(1, 80, 64, 16, 90), LoadReport(1, 10, 10, 0, 20)
+    servers = tuple(ServerStats(name=str(number), id=number, report=each) for number, each in enumerate(reports))
+    busy = [Stats(servers=servers, queued=queued) for queued in (100, 30)]
+    assert values(render_metrics("qwen", busy[0], None, 2).decode())["busy_ratio"] == 0.6
+
+    def case(routers, expected):
+        """Each router has its counters at the first scrape, and at all later ones."""
+        series = []
+        for number, times in enumerate(routers):
+            before, after = (samples(render_metrics("qwen", each, None, 2).decode()) for each in times)
+            for old, new in zip(before, after, strict=True):
+                labels = ",".join(f'{name}="{value}"' for name, value in (old.labels | {"instance": number}).items())
+                series.append({"series": f"{old.name}{{{labels}}}", "values": f"{old.value} {new.value}+0x8"})
+        query = example["spec"]["triggers"][0]["metadata"]["query"]
+        check = {"expr": query, "eval_time": "1m", "exp_samples": [{"labels": "{}", "value": expected}]}
+        return {"interval": "15s", "input_series": series, "promql_expr_test": [check]}
+
+    cases = [
+        case([(each, each) for each in busy], 90 + 100 + 30),
+        case([(Stats(), Stats(refused=500))], 1),
+        case([(Stats(refused=500), Stats(refused=500))], 0),
+    ]
+    (tmp_path / "test.json").write_text(json.dumps({"tests": cases}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.json"], check=True)
