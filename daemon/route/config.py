@@ -91,8 +91,8 @@ _RETRY: Final = f"""\
     retries {ATTEMPTS - 1}
     retry-on conn-failure empty-response junk-response 502 503
     option redispatch 1
-    # The server's name tells the first attempt from later ones. Each has its own connection, because HAProxy
-    # passes the loss of a reused one on without a response, which would not be counted.
+    # The server's name tells the first attempt from later ones. Each has its own connections all the way, because
+    # HAProxy passes the loss of a reused one on without a response, which would not be counted.
     http-send-name-header {_ATTEMPT_HEADER}
     option http-server-close
     use-server first if TRUE
@@ -149,10 +149,11 @@ _ATTEMPT_RULES: Final = f"""\
     http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),djb2(1),mod(txn.others),mul(txn.runs),add(txn.attempts)
     http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),crc32(1),add(txn.slot),mod({SLOTS_VARIABLE})
     # Gateways of earlier releases say only in the message that the engine had the request.
-    http-response wait-for-body time 1s if {{ status 503 }}
-    http-response set-var(txn.ran) bool(true) if {{ status 503 }} {{ res.hdr({RAN_HEADER}) -m found }}
+    http-response wait-for-body time 30s if {{ status 503 }}
     acl lost_engine res.body -m reg '"message":"the engine is not responding .(Server disc|.Errno 104)'
-    http-response set-var(txn.ran) bool(true) if {{ status 503 }} lost_engine
+    # HAProxy 3.4.0 crashes if it matches an empty body.
+    http-response set-var(txn.ran) bool(true) if {{ status 503 }} {{ res.body_len gt 0 }} lost_engine
+    http-response set-var(txn.ran) bool(true) if {{ status 503 }} {{ res.hdr({RAN_HEADER}) -m found }}
     http-response set-var(txn.reached) bool(true)
     http-after-response set-var(txn.runs) sc_inc_gpc(0,0) if {{ status 502 }} || {{ var(txn.ran) -m found }}
     http-after-response set-var(txn.attempts) sc_inc_gpc(1,0)
@@ -268,7 +269,7 @@ listen {RELAY}
     bind {relay}
     backlog 65535
     retries 0
-    http-reuse always
+    option http-server-close
     http-request set-header Host %[req.fhdr({_SERVER_HEADER})]
     http-request set-timeout server {_CHECK_TIMEOUT_S}s if {{ path /health }}
     use-server %[req.fhdr(Host)] if TRUE
@@ -380,7 +381,7 @@ backend {BACKEND}-ca
         """Return what both backends with gateways have in common."""
         session = f"req.fhdr({self.session_header})"
         return f"""\
-    http-reuse always
+    option http-server-close
     http-request del-header {_REQUEST_HEADER}
     http-request set-var(txn.session) req.fhdr(X-SMG-Routing-Key),sha1
     http-request set-var(txn.session) {session},sha1 if {{ {session} -m found }}
