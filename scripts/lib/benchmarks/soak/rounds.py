@@ -70,13 +70,17 @@ class _Player:
     def _is_paused(self) -> bool:
         return bool(self._journal) and self._journal[-1].kind in {"paused", "emptied", "published"}
 
-    async def _until(self, condition: Callable[[], bool], limit_s: float) -> bool:
-        deadline_s = time.monotonic() + limit_s
+    async def follow_trainer(self) -> None:
+        """Read the trainer's journal until cancelled."""
         while True:
             self._journal = read_journal(self._fleet.root)
-            if (is_met := condition()) or time.monotonic() > deadline_s:
-                return is_met
             await asyncio.sleep(_POLL_S)
+
+    async def _until(self, condition: Callable[[], bool], limit_s: float) -> bool:
+        deadline_s = time.monotonic() + limit_s
+        while not (is_met := condition()) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- it depends on a file
+            await asyncio.sleep(_POLL_S)
+        return is_met
 
     async def warm_up(self, seed: int) -> None:
         """Start the trainer once every host serves."""
@@ -105,6 +109,7 @@ class _Player:
         """Print how a round ended, and add its requests to requests.log."""
         times = (f"{name} {'never' if s is None else f'{s:.1f} s'}" for name, s in played.recovery_s.items())
         lines = [f"round {played.number} healed at {clock(played.healed_s)}; back after: {', '.join(times)}"]
+        self._journal = read_journal(self._fleet.root)
         with (self._fleet.root / "requests.log").open("a") as log:
             for each in self.clients.exchanges[self._logged :]:
                 outcome, broken = judge(each), breach(each, self._journal)
@@ -151,14 +156,15 @@ async def play(root: Path, schedule: Mapping[int, Sequence[Fault]], seed: int, h
         player = _Player(fleet, await stack.enter_async_context(session))
         async with asyncio.TaskGroup() as tasks:
             chances = [random.Random(f"{seed} {number}") for number in range(streams)]  # noqa: S311
-            clients = [tasks.create_task(player.clients.run(*each)) for each in enumerate(chances)]
+            running = [tasks.create_task(player.clients.run(*each)) for each in enumerate(chances)]
+            running.append(tasks.create_task(player.follow_trainer()))
             await player.warm_up(seed)
             for number, faults in schedule.items():
                 rounds.append(played := await player.play(number, faults))
                 player.log(played)
                 if None in played.recovery_s.values():
                     break
-            for client in clients:
-                client.cancel()
+            for task in running:
+                task.cancel()
     exits = {each.log.stem: each.exits for each in fleet.processes.values() if each.exits}
     return Record(rounds, player.clients.exchanges, read_journal(root), exits)
