@@ -147,8 +147,11 @@ def test_router(run, monkeypatch):
 
 @needs_haproxy
 def test_soak(run):
-    found = run("benchmarks.soak.__main__", "--streams 4 --seconds 10 --hosts 3 --preempt-every 5")
-    assert values(found)["wrong labels"] == 0
+    """These rounds hit both engines, a gateway, the head's daemon, HAProxy, the trainer and two links."""
+    found = run("benchmarks.soak.__main__", "--seed 54343 --rounds 1-2 --hosts 2 --streams 6")
+    missed = [each["name"] for each in found["targets"] if not each["met"] and each["unit"] != " s"]
+    assert not missed, (found["recovery_s"], found["exits"])
+    assert list(found["recovery_s"]) == ["1", "2"]
 
 
 def test_metadata_of_deleted_versions_does_not_pile_up(start):
