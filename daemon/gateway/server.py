@@ -37,7 +37,7 @@ from .errors import (
     UnauthorizedError,
     WeightVersionNotReadyError,
 )
-from .load import report_load
+from .load import delay_failure, report_load
 from .metrics import render_metrics
 from .proxy.control_right import ControlRight
 from .proxy.generation_control import GenerationControl
@@ -312,7 +312,9 @@ async def _leader(
 
     app = _app(config, right)
     _add_status(app, status, proxy)
-    tasks.create_task(report_load(engine, gate, app[_HEALTH_HEADERS]))
+    health_headers = app[_HEALTH_HEADERS]
+    tasks.create_task(report_load(engine, gate, health_headers))
+    app.on_response_prepare.append(delay_failure)
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
@@ -323,7 +325,7 @@ async def _leader(
     )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
-        app.middlewares.append(control.converge(right, saved, app[_HEALTH_HEADERS]))
+        app.middlewares.append(control.converge(right, saved, health_headers))
         tasks.create_task(control.run())
         UpdateCalls(gate, followers, updater.limits, control, lambda: updater.serving.delay).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)

@@ -113,7 +113,8 @@ class FleetPause:
         async with self._issuing:
             await self._read()
             self._serial = max(self._serial + 1, now_ms())
-            floor = max(filter(None, (floor, self._current and self._current.floor)), default=None)
+            if (last := self._current) and last.floor:
+                floor = max(floor or last.floor, last.floor)
             state = PauseState(self._caller.signed_key, self._caller.stream, mode, self._serial, now_ms(), floor)
         headers = {PAUSE_CALL_HEADER: self._caller.sign_pause(state)}
         if floor and not pause:
