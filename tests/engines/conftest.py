@@ -93,7 +93,7 @@ KERNELS = ("requantizing", "caching")
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
-NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_slime_rollout.py"]
+NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]

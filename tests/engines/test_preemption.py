@@ -183,7 +183,7 @@ async def test_a_gateway_and_a_daemon_are_stopped_and_killed(machine, started):
 
 def partial_requests(kind):
     """Return long requests on every route that can return a partial result."""
-    openai = probe(max_tokens=900)
+    openai = probe(max_tokens=600)
     chat = {name: value for name, value in openai.items() if name != "prompt"}
     requests = [
         ("/v1/completions", openai),
@@ -191,9 +191,9 @@ def partial_requests(kind):
         ("/v1/chat/completions", chat | {"messages": [{"role": "user", "content": "hi"}], "logprobs": True}),
     ]
     if kind == "sglang":
-        sampling = {"max_new_tokens": 900, "ignore_eos": True}
+        sampling = {"max_new_tokens": 600, "ignore_eos": True}
         return [*requests, ("/generate", {"input_ids": [1, 2], "sampling_params": sampling, "return_logprob": True})]
-    sampling = {"max_tokens": 900, "ignore_eos": True, "logprobs": 1}
+    sampling = {"max_tokens": 600, "ignore_eos": True, "logprobs": 1}
     return [*requests, ("/inference/v1/generate", {"model": "model", "token_ids": [1, 2], "sampling_params": sampling})]
 
 
@@ -222,26 +222,34 @@ class TestPartialResults:
         await machine.start("--grace", "0", "--update-calls", "wait")
         await machine.at(1)
 
-        async def start(requests, headers):
-            asked = [(path, body | {"stream": stream}) for path, body in requests for stream in (False, True)]
-            tasks = [asyncio.create_task(machine.gateway.ask(*each, headers=HEADERS | headers)) for each in asked]
+        async def start(path, body, headers, count):
+            """Start a request with and without streaming. The small engines run only a few at a time."""
+            bodies = [body | {"stream": stream} for stream in (False, True)]
+            tasks = [asyncio.create_task(machine.gateway.ask(path, each, headers=HEADERS | headers)) for each in bodies]
+            while await machine.running() < count:
+                assert [task.result().body[:300] for task in tasks if task.done()] == []
+                await asyncio.sleep(0.01)
             await machine.gateway.ask(
-                "/v1/completions", probe(max_tokens=20), headers=HEADERS
-            )  # they have begun by then
-            assert [task.result().body[:300] for task in tasks if task.done()] == []
+                "/v1/completions", probe(max_tokens=4), headers=HEADERS
+            )  # they have tokens by then
             return tasks
 
         # A router stops. Another client's request runs on, so each is aborted by its ID.
-        other = await start([("/v1/completions", probe(max_tokens=900, n=2, temperature=1))], {})
-        tasks = await start(partial_requests(machine.engine.kind), {TAG_HEADER: tag_of("secret")})
-        await machine.gateway.ask("/health", headers={SECRET_HEADER: "secret"})
-        for answer in await asyncio.gather(*tasks):
-            check_partial(answer)
-        assert not any(task.done() for task in other)
+        for path, body in partial_requests(machine.engine.kind):
+            other = asyncio.create_task(machine.gateway.ask("/v1/completions", probe(max_tokens=600), headers=HEADERS))
+            count = 5 if isinstance(body.get("prompt"), list) else 3
+            tasks = await start(path, body, {TAG_HEADER: tag_of("secret")}, count)
+            await machine.gateway.ask("/health", headers={SECRET_HEADER: "secret"})
+            for answer in await asyncio.gather(*tasks):
+                check_partial(answer)
+            assert not other.done()
+            await machine.gateway.ask("/pause", {}, headers=HEADERS)
+            await machine.gateway.ask("/resume", {}, headers=HEADERS)
+            await other
 
-        # The gateway stops.
-        tasks = await start(partial_requests(machine.engine.kind), {})
+        # The gateway stops. SGLang cannot abort several samples by their request's ID.
+        tasks = await start("/v1/completions", probe(max_tokens=600, n=2, temperature=1), {}, 4)
         machine.process.terminate()
-        for answer in await asyncio.gather(*tasks, *other):
+        for answer in await asyncio.gather(*tasks):
             check_partial(answer)
         assert await machine.process.wait() == 0

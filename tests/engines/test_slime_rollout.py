@@ -8,18 +8,18 @@ import sys
 from argparse import Namespace
 from unittest import mock
 
-import aiohttp
 import pytest
-from local_fleet import COMMAND, free_port
-from real_engines import models
+from engines.conftest import REAL
+from local_fleet import COMMAND, clean_environment, free_port
 from real_engines.launch import serve_with
+from support import stand_in_engine
 from support.serving import Serve
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.pki import enrollment
 
 SETUPS = ("sglang-served",)
-TOKENS = 900
+TOKENS = 500
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ class Arguments(Namespace):
 
 @pytest.mark.real_start
 async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, head, root):
-    model, port = models.write_model(root / "model"), free_port()
+    model, port = pytest.importorskip("real_engines.models").write_model(root / "model"), free_port()
     await head.publish("qwen", model, label="weight_v000007")
     args = Arguments(
         hf_checkpoint=str(model),
@@ -49,7 +49,6 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
         sglang_server_concurrency=8,
         rollout_num_engines=1,
         group_rm=True,
-        router_policy="consistent_hashing",
     )
     importlib.import_module("slime.utils.http_utils").init_http_client(args)
     sampling = {"max_new_tokens": TOKENS, "ignore_eos": True}
@@ -58,10 +57,15 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
         hosts = []
         for name in "ab":
             (root / name).mkdir()
-            arguments, environment = serve_with("sglang", root / name)
+            if REAL:
+                arguments, environment = serve_with("sglang", root / name)
+            else:
+                arguments = ["--engine", "sglang", "--engine-env", stand_in_engine.install(root / "env")]
+                arguments, environment = [*arguments, "--", "--stall", TOKENS], clean_environment()
             token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
             line = ["--home", root / name / "home", "--join", token, "--site", name, "--listen", "", "--stream", "qwen"]
-            line += ["--update-calls", "wait", "--grace", "0", *arguments]
+            line += ["--update-calls", "wait", "--grace", "0"]
+            line += ["--gateway-advertise", "127.0.0.2", *arguments]  # nothing listens there, so it needs a tunnel
             hosts.append(await stack.enter_async_context(Serve(root, line, environment, 900)))
         line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", head.home.root)
         route = await asyncio.create_subprocess_exec(COMMAND, *line)
@@ -70,17 +74,24 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
         client = await stack.enter_async_context(AsyncClient(head.config.local.socket))
         await client.wait_fleet("qwen", 1, hosts=2, timeout_s=600)
 
+        async def running(each):
+            return (await each.ask("/v1/loads"))[1]["loads"][0]["num_running_reqs"]
+
+        async def start_on_first_host(hook):
+            for _ in range(20):
+                before = [await running(each) for each in hosts]
+                sample = slime.Sample(prompt="The weights are", generate_function_path=hook)
+                task = asyncio.create_task(slime.generate_and_rm(args, sample, dict(sampling)))
+                stack.callback(task.cancel)
+                while sum(now := [await running(each) for each in hosts]) <= sum(before):
+                    assert not task.done(), task.result()
+                if now[0] > before[0]:
+                    return task
+            pytest.fail("the first host gets no requests")
+
         # The first sample has the hook. The second is given back to slime, as its fully asynchronous rollout does.
-        samples = [slime.Sample(prompt="The weights are", session_id="one") for _ in range(2)]
-        samples[0].generate_function_path = "patchswarm.integrations.slime_rollout.generate"
-        tasks = [asyncio.create_task(slime.generate_and_rm(args, each, dict(sampling))) for each in samples]
-        busy = None
-        while busy is None:
-            assert not any(task.done() for task in tasks), await asyncio.gather(*tasks)
-            for each in hosts:
-                with contextlib.suppress(aiohttp.ClientError):
-                    if (await each.ask("/v1/loads"))[1]["loads"][0]["num_running_reqs"] == 2:
-                        busy = each
+        tasks = [await start_on_first_host(hook) for hook in ("patchswarm.integrations.slime_rollout.generate", None)]
+        busy = hosts[0]
         busy.process.terminate()
         aborted = await tasks[1]
         kept = list(aborted.tokens), list(aborted.rollout_log_probs)

@@ -3,7 +3,8 @@
 It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
 `--hold FILE`, it does not finish its start while that file exists. With a `--node-rank` above 0, it only prints the
 weights that it started on. It also fails as the JSON in the file of `--fail FILE` says, or else the key `fail` in the
-model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none.
+model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. With `--stall N`,
+a request for N tokens makes three, and then waits to be aborted.
 """
 
 import argparse
@@ -75,6 +76,11 @@ async def run(given):
                 await asyncio.sleep(0.02)
             async for token in super().tokens(rid, count):
                 yield token
+                if (count, self.running[rid]) == (given.stall, 3):
+                    await self.until(lambda: rid in self.aborted)
+
+        def _output(self, *arguments):
+            return super()._output(*arguments).replace(b'"routed_experts":"AAEC/+==",', b"")  # slime checks their size
 
     if given.node_rank:
         say(rank=given.node_rank, weights=read_weights(given.model_path or given.model))
@@ -98,6 +104,7 @@ if __name__ == "__main__":
     parser.add_argument("--port", type=int)
     parser.add_argument("--node-rank", type=int, default=0)
     parser.add_argument("--exit", type=int)
+    parser.add_argument("--stall", type=int)
     parser.add_argument("--hold", type=Path)
     parser.add_argument("--fail", type=Path)
     arguments = parser.parse_known_args()[0]
