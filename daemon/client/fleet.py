@@ -175,6 +175,8 @@ class Tunnels(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's ID, which the router names in its requests."""
     signed_key: bytes = b""
     """The router's `key`, signed by this node. Each registration renews it."""
+    draining: list[str] = []
+    """The nodes whose tunnel takes no new connections, and which `connected` leaves out."""
 
 
 class Controller(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ from .config import METRICS_PATH
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .identity import identify
 from .metrics import render_metrics
+from .outages import Outages
 from .steering import Steering
 from .workers import AddressFilter, Worker, WorkerSelector
 
@@ -52,6 +53,7 @@ class _Syncer:
         self._syncing = asyncio.Lock()
         self._fleet: FleetStatus | None = None
         self._steering = Steering()
+        self._outages = Outages()
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
         self._caller = Caller(stream, selector.me)
@@ -62,15 +64,16 @@ class _Syncer:
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
         self.router = router
-        while True:
-            router.check_running()
-            if api_port:
-                with self._warning("the router's own routes, such as /workers, are not served"):
-                    await router.point_api_at(api_port)
-            with self._warning("requests are not balanced by load"):
-                await self._steering.step(router)
-            await self.sync()
-            await asyncio.sleep(SYNC_S)
+        async with self._outages.watching(router):
+            while True:
+                router.check_running()
+                if api_port:
+                    with self._warning("the router's own routes, such as /workers, are not served"):
+                        await router.point_api_at(api_port)
+                with self._warning("requests are not balanced by load"):
+                    await self._steering.step(router, expects_tunnels=self._outages.is_waiting)
+                await self.sync()
+                await asyncio.sleep(SYNC_S)
 
     async def sync(self) -> None:
         """Sync once. The fleet hears of a gateway only after HAProxy has begun to use it."""
@@ -90,13 +93,15 @@ class _Syncer:
                 tunnels=self._selector.wanted_tunnels(),
                 key=self._caller.public_key,
             )
+            registered = None
             with self._warning("cannot register this router, so it has no tunnels and barriers do not wait for it"):
                 try:
-                    self._tunnels = await self._client._register_router(self._name, router)  # noqa: SLF001
+                    registered = self._tunnels = await self._client._register_router(self._name, router)  # noqa: SLF001
                 except (ForbiddenError, UnknownRouteError):
                     self._tunnels = Tunnels()
                     raise
                 self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
+            self._outages.note(self._selector.gateways, registered)
 
     async def deregister(self) -> None:
         """Tell the daemon that this router is gone. Otherwise its registration expires."""

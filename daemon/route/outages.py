@@ -30,6 +30,8 @@ _log: Final = structlog.get_logger(__name__)
 
 WAIT_S: Final = 40.0
 """How long a lost tunnel is waited for. A daemon that restarts first gives its requests 25 s."""
+DRAIN_WAIT_S: Final = 15.0
+"""The same while a host's daemon is still stopping, which is more often a preemption than a restart."""
 _SETTLE_S: Final = 2.0
 """How long the first host that is back waits for the others, so that it does not get all of their requests."""
 _UNLISTED_S: Final = 3.0
@@ -41,8 +43,9 @@ _NO_GATEWAY: Final = no_gateway("no gateway is ready: see patchswarm fleet")
 
 @dataclass(slots=True)
 class _Tunneled:
-    """When a gateway last worked through a tunnel, and when it was last listed as ready."""
+    """A gateway's host, when it last worked through a tunnel, and when it was last listed as ready."""
 
+    node: str
     worked_s: float
     listed_s: float
 
@@ -67,7 +70,7 @@ class Outages:
             paths = [each for each in gateway.working if gateway.node in connected or not each.tunnel]
             works |= bool(paths)
             if any(each.tunnel for each in paths):
-                self._tunneled[gateway.id] = _Tunneled(now_s, now_s)
+                self._tunneled[gateway.id] = _Tunneled(gateway.node, now_s, now_s)
             elif paths:
                 self._tunneled.pop(gateway.id, None)
             elif gateway.ready and (known := self._tunneled.get(gateway.id)):
@@ -78,7 +81,11 @@ class Outages:
             if now_s < min(each.worked_s + WAIT_S, each.listed_s + _UNLISTED_S)
         }
         self._down_s = self._down_s if works else now_s
-        is_awaited = any(each.worked_s < now_s for each in self._tunneled.values())
+        draining = set(tunnels.draining if tunnels else ())
+        is_awaited = any(
+            0 < now_s - each.worked_s < (DRAIN_WAIT_S if each.node in draining else WAIT_S)
+            for each in self._tunneled.values()
+        )
         self.is_waiting = is_awaited and now_s < self._down_s + _SETTLE_S
         self._noted.set()
         self._noted = asyncio.Event()

@@ -106,7 +106,10 @@ class Routing:
             ports = await self._acceptor.open_ports(wanted)
         except OSError as error:
             raise UnavailableError(f"cannot open a loopback port for a tunnel: {reason(error)}") from None
-        return Tunnels(connected=[node.hex() for node in self._acceptor.connected()], ports=ports)
+        tunnels = self._acceptor.tunnels.items()
+        connected = [node.hex() for node, each in tunnels if each.is_ready]
+        draining = [node.hex() for node, each in tunnels if each.was_answered and not each.is_ready]
+        return Tunnels(connected=connected, ports=ports, draining=draining)
 
     def remove(self, name: str) -> None:
         """Forget a router."""

@@ -58,10 +58,6 @@ class TunnelAcceptor:
         self.is_stopping = False
         """Whether new connections are held, although their tunnels work."""
 
-    def connected(self) -> list[bytes]:
-        """Return the hosts whose tunnels take new connections."""
-        return [node for node, tunnel in self.tunnels.items() if tunnel.is_ready]
-
     async def accept(self, node_key: bytes, streams: Streams) -> None:
         """Run a member's tunnel until it closes. It replaces an earlier one only if that no longer answers."""
         node = digest(node_key)

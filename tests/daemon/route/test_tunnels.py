@@ -25,6 +25,7 @@ from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.route import outages
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import keep_synced
@@ -201,7 +202,8 @@ async def test_a_tunnel_leads_only_to_gateways_of_a_routed_stream(fleet, root):
 
 
 @pytest.mark.parametrize("revoked", ["host", "router"])
-async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, revoked):
+async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, revoked, monkeypatch):
+    monkeypatch.setattr(outages, "WAIT_S", 0.0)
     async with (
         member_of(fleet.head, root) as member,
         member_of(fleet.head, root, "r", listen=f"127.0.0.1:{free_port()}") as router,
@@ -247,7 +249,8 @@ async def test_a_tunnel_that_breaks_while_it_is_stopped_is_not_dialed_again(flee
         assert not dialer.tunnels
 
 
-async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet, root):
+async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet, root, monkeypatch):
+    monkeypatch.setattr(outages, "DRAIN_WAIT_S", 0.0)
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
         await serving(fleet)

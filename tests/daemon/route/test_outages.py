@@ -1,0 +1,208 @@
+"""Requests outlast a NAT's reset, a daemon's restart, a frozen gateway and a copy of their host's home."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.route.test_haproxy import complete, served_by
+from daemon.route.test_tunnels import fleet, gateway_of, restarted, serving, start_request  # noqa: F401
+from daemon.single import member_of, until
+from security.test_copied_home import copy_of, said
+
+from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.gateway.access import ID_HEADER
+from patchswarm.daemon.pki import copies, renewal
+from patchswarm.daemon.route import outages
+from patchswarm.daemon.tunnel import acceptor, answers
+from patchswarm.daemon.tunnel.multiplexer import Tunnel
+from patchswarm.protocol.wire.reports import gateway_id
+
+pytestmark = pytest.mark.timeout(180)
+
+
+def tunnels_of(node):
+    return node.node._routing._dialer.tunnels
+
+
+@contextlib.contextmanager
+def cut_off(*nodes):
+    """Reset these nodes' connections, and let their dials wait until the block ends."""
+    with pytest.MonkeyPatch.context() as patch:
+        is_open = asyncio.Event()
+        for node in nodes:
+            policy = node.driver.handshaker.dial_policy
+
+            async def dial(*arguments, dial=policy.dial):
+                await is_open.wait()
+                return await dial(*arguments)
+
+            patch.setattr(policy, "dial", dial)
+            for tunnel in tunnels_of(node).values():
+                tunnel.close("reset")
+            node.driver.swarm.disconnect("reset", time.monotonic())
+            node.driver.flush()
+        yield
+        is_open.set()
+
+
+@pytest.fixture
+def held(monkeypatch):
+    """The number of requests that wait in the router for a tunnel."""
+    routers, start = [], outages.Outages.__init__
+    monkeypatch.setattr(outages.Outages, "__init__", lambda self: routers.append(self) or start(self))
+    return lambda: sum(len(each._held) for each in routers)
+
+
+async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):  # noqa: F811
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as first, gateway_of(first, fleet):
+        await serving(fleet)
+        request = await start_request(fleet, endpoint)
+        async with (
+            ContractVllm() as engine,
+            member_of(fleet.head, root, "second") as second,
+            host.gateway(second.config.local.socket, engine="vllm", engine_url=engine.url),
+        ):
+            await fleet.client.wait_fleet("qwen", 1, hosts=2, timeout_s=30)
+            with cut_off(first):
+                assert (await request).status == 200
+                assert len(engine.generated) == 1
+                await fleet.engine.allow(None)
+                await engine.allow(0)
+                running = asyncio.create_task(complete(endpoint, {"X-Session-Id": "s"}))
+                await engine.until(lambda: engine.running)
+                with cut_off(second):
+                    await until(lambda: held() == 1)
+                    new = [asyncio.create_task(complete(endpoint, prompt=each)) for each in ("hi", "long " * 40_000)]
+                    await until(lambda: held() == 3)
+                    await engine.allow(None)
+            assert [each.status for each in await asyncio.gather(running, *new)] == [200] * 3
+            assert (await served_by(endpoint, {"X-Session-Id": "s"})).endswith(".tunnel")
+
+            with cut_off(first, second):
+                request = asyncio.create_task(complete(endpoint))
+                await until(held)
+                monkeypatch.setattr(outages, "WAIT_S", 0.0)
+                assert (await request).json()["error"]["type"] == "NoGateway"
+
+
+async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):  # noqa: F811
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet), contextlib.AsyncExitStack() as stack:
+        await serving(fleet)
+        for node in (member, fleet.head):
+            running = await start_request(fleet, endpoint)
+            stopping = asyncio.create_task(node.stop())
+            await until(lambda node=node: node.node._routing._is_stopping)
+            new = asyncio.create_task(complete(endpoint))
+            await until(held)
+            await fleet.engine.allow(None)
+            assert (await running).status == 200
+            await stopping
+            await stack.enter_async_context(restarted(node))
+            assert (await new).status == 200
+
+
+@pytest.mark.parametrize("path", ["direct", "tunnel"])
+async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):  # noqa: F811
+    """Behind the tunnel, it has deregistered before it freezes, so the router can no longer ask it."""
+    monkeypatch.setattr(answers, "FROZEN_S", 1.0)
+    monkeypatch.setattr(outages, "_LOOK_S", 0.1)
+    thawed, arrived = asyncio.Event(), asyncio.Event()
+
+    async def answer(request):
+        if request.path != "/health":
+            arrived.set()
+            await asyncio.Event().wait()
+        await thawed.wait()
+        return web.Response(headers={ID_HEADER: gateway_id(member.identity.node_id, url).hex()})
+
+    thawed.set()
+    endpoint = await fleet.router(allows=lambda _: path == "direct")
+    async with (
+        RawTestServer(answer) as frozen,
+        member_of(fleet.head, root) as member,
+        AsyncClient(member.config.local.socket) as client,
+    ):
+        url = f"http://127.0.0.1:{frozen.port}"
+        served = {"qwen": ServedVersion(epoch=1, version=1)}
+        await client.register_gateway("frozen", Registration(url=url, streams=served, ttl_s=300))
+        await serving(fleet)
+        request = asyncio.create_task(complete(endpoint))
+        await arrived.wait()
+        async with gateway_of(member, fleet) as other:
+            await other.at(1)
+            await serving(fleet)
+            if path == "tunnel":
+                await client.register_gateway("frozen", None)
+                await until(lambda: len(member.node._routing._dialer._probes) == 1)
+                await until(lambda: len(fleet.head.node._routing._acceptor._ports) == 1)
+            assert not request.done()
+            thawed.clear()
+            assert (await request).json()["weight_version"] == "1"
+
+
+async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(renewal, "TURN_S", 0.05)
+    monkeypatch.setattr(copies, "BEAT_S", 0.2)
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet) as gateway:
+        await serving(fleet)
+        (tunnel,), name = tunnels_of(member).values(), await served_by(endpoint)
+        await fleet.engine.allow(1)
+        body = {"model": "model", "prompt": "hi", "max_tokens": 5, "stream": True}
+        async with (
+            fleet.session.post(f"{endpoint.url}/v1/completions", json=body) as stream,
+            ContractVllm() as engine,
+            copy_of(member, root / "copy", seeds=member.config.node.seeds).running() as copy,
+            host.gateway(copy.config.local.socket, engine="vllm", engine_url=engine.url),
+        ):
+            await until(lambda: "this one gets no weights or requests" in said(copy), 60)
+            assert "stop this daemon, delete its home, and join again" in said(copy)
+            assert "this one serves" in said(member)
+            await fleet.engine.allow(None)
+            assert (await stream.read()).endswith(b"data: [DONE]\n\n")
+            await serving(fleet)
+            refusals = copy.driver.swarm._next_number + 2
+            while copy.driver.swarm._next_number < refusals:
+                copy.driver._announce_record()
+                (listed,) = (each for each in (await fleet.client.fleet("qwen")).hosts if each.role == "rollout")
+                assert [(each.url, each.ready) for each in listed.gateways] == [(gateway.url, True)]
+                assert await served_by(endpoint) == name
+                await asyncio.sleep(0.1)
+            assert list(tunnels_of(member).values()) == [tunnel]
+
+            monkeypatch.setattr(copies, "GONE_S", 0.0)
+            with cut_off(member):  # as if its machine had died
+                await until(lambda: "this one serves" in said(copy))
+                monkeypatch.setattr(copies, "GONE_S", 60.0)
+                async with asyncio.timeout(60):
+                    while not engine.generated:
+                        await complete(endpoint)
+                        await asyncio.sleep(0.05)
+
+
+async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, root, monkeypatch):  # noqa: F811
+    await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        ((router, first),) = tunnels_of(member).items()
+        dial = member.node._routing._dialer._dial
+        second = Tunnel(await dial(router), lambda _: None)
+        await second.run()
+        assert not second.was_answered
+        assert list(tunnels_of(member).values()) == [first]
+
+        monkeypatch.setattr(acceptor, "ANSWER_S", 0.2)
+        first._writer.transport.pause_reading()  # the NAT has forgotten it
+        third = Tunnel(await dial(router), lambda _: None)
+        running = asyncio.create_task(third.run())
+        await until(lambda: third.was_answered)
+        third.close("done")
+        await running
