@@ -59,6 +59,10 @@ _OLDEST: Final = (2, 6)
 _INSTALL: Final = "install 2.6 or later, for example 'apt install haproxy'"
 _CHECK: Final = "check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
 _TIMEOUT_S: Final = 30.0
+_COLUMNS: Final = (
+    *("# pxname", "svname", "sid", "status", "last_chk", "scur", "qcur", "slim", "weight"),
+    *("hrsp_2xx", "hrsp_4xx", "hrsp_5xx", "eresp"),
+)
 _BATCH: Final = 100
 """Commands in one line, which must fit into HAProxy's buffer."""
 _PR_SET_PDEATHSIG: Final = 1
@@ -295,7 +299,9 @@ class Haproxy:
         return found[1] if found else ""
 
     async def _rows(self, selection: str) -> list[dict[str, str]]:
-        return list(csv.DictReader((await self._run(f"show stat {selection}", "scur")).splitlines()))
+        header, *rows = csv.reader((await self._run(f"show stat {selection}", "scur")).splitlines())
+        columns = [(name, header.index(name)) for name in _COLUMNS]  # of over a hundred
+        return [{name: row[index] for name, index in columns} for row in rows]
 
     async def _number(self, ids: list[int]) -> None:
         """Make these the servers that later attempts go to."""

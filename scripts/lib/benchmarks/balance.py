@@ -115,15 +115,15 @@ async def _send(hosts: Sequence[Host], requests: int, at_once: int, routers: int
 async def balance() -> dict[str, float]:
     """Return how many times as many requests the fast host gets, and what share a failing one takes, in percent."""
     cases = {
-        "steady": (900, 64, 1, "load"),
-        "burst": (1800, 1800, 1, "load"),
-        "burst_two_routers": (1800, 1800, 2, "load"),
+        "steady": (3600, 64, 1, "load"),
+        "burst": (3600, 3600, 1, "load"),
+        "burst_two_routers": (3600, 3600, 2, "load"),
         "burst_leastconn": (360, 360, 1, "leastconn"),
         "steady_roundrobin": (360, 64, 1, "roundrobin"),
     }
     figures = {}
     for name, (requests, at_once, routers, rule) in cases.items():
-        fast, slow = Host(0.5), Host(4.0)
+        fast, slow = Host(0.25), Host(2.0)
         await _send([fast, slow], requests, at_once, routers, balance=rule)
         figures[f"{name}_ratio"] = fast.received / slow.received
     for name, at_once in ("steady", 64), ("burst", 1800):

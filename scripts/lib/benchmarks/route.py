@@ -28,6 +28,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
+from .balance import balance
 from .gateway import STREAM, Load, cpu_of, first_line, round_of, running
 
 LARGE_REQUESTS, LARGE_BYTES = 700, 200_000
@@ -137,15 +138,31 @@ async def bench(root: Path, requests: int, load: Load) -> dict[str, float]:
     return figures
 
 
+def count(json: Path | None) -> int:
+    """Measure the balancing, and return the exit code."""
+    figures = asyncio.run(balance())
+    for name, value in figures.items():
+        print(f"{name:32}{value:10.1f}")
+    cases = ("steady", "burst", "burst_two_routers")
+    targets = [Target(f"{each}: distance from a ratio of 8", abs(figures[f"{each}_ratio"] - 8), 2) for each in cases]
+    targets += [
+        Target(f"{each}: a failing host's share", figures[f"{each}_failed_percent"], 33, unit="%") for each in cases[:2]
+    ]
+    return close(figures, targets, json)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench_route", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--requests", type=int, default=3000, help="small requests that wait at once (default: 3000)")
     parser.add_argument("--streams", type=int, default=200, help="streams of 20 tokens per second (default: 200)")
+    parser.add_argument("--balance", action="store_true", help="instead, count where the requests go")
     options = parser.parse_args()
     if options.requests < 1 or options.streams < 1:
         parser.error("--requests and --streams take numbers above 0")
     raise_open_file_limit()
+    if options.balance:
+        return count(options.json)
     with tempfile.TemporaryDirectory(prefix="ps-route-") as root:
         figures = uvloop.run(bench(Path(root), options.requests, Load(options.streams, 20, 5, 1)))
     for name, value in figures.items():
