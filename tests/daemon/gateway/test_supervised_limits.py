@@ -24,6 +24,21 @@ async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stop
     assert host.vllm.count("/resume") == 0
 
 
+async def test_an_engine_that_cannot_generate_is_in_trouble_through_updates_until_it_is_stopped(host, monkeypatch):  # noqa: F811
+    await host.publish(1)
+    await host.start(weights(1))
+    await host.hand_over()
+    monkeypatch.setattr(host.updater.health, "_ask_for_token", lambda: asyncio.sleep(0, "CUDA error"))
+    assert await host.updater.health.diagnose() == "CUDA error"
+    hashed = asyncio.Event()
+    monkeypatch.setattr(host.updater.slots, "repair_if_suspect", lambda _: hashed.wait())
+    await host.publish(2)
+    await until(lambda: host.updater.attempts.target, 60)
+    assert host.updater.trouble == "CUDA error"
+    host.updater.engine_stopped("it serves nothing")
+    assert host.updater.serving.unhealthy == ""
+
+
 async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_cache(host):  # noqa: F811
     await host.publish(1)
     await host.start(weights(1))
