@@ -72,7 +72,7 @@ class _Host:
         if now_s < self.rests_until_s:
             return
         if succeeded > failed:
-            self.failures, self.rest_s, self.trial_until_s = 0, 0.0, -math.inf
+            self.pardon()
         elif now_s < self.trial_until_s and not (failed or server.requests):
             self.trial_until_s = now_s + _TRIAL_S  # it has not been tried yet
         self.failures = max(0, self.failures + failed - succeeded)
@@ -80,6 +80,10 @@ class _Host:
             self.failures, self.rest_s = 0, min(max(2 * self.rest_s, _FIRST_REST_S), _LAST_REST_S)
             self.rests_until_s = now_s + self.rest_s
             self.trial_until_s = self.rests_until_s + _TRIAL_S
+
+    def pardon(self) -> None:
+        self.failures, self.rest_s = 0, 0.0
+        self.rests_until_s = self.trial_until_s = -math.inf
 
     def _fit(self, report: LoadReport) -> None:
         """Double the limit until requests wait in the engine. Then take this router's share of what it can run."""
@@ -117,8 +121,10 @@ class Balancer:
         for server in stats.servers:
             self._hosts[server.id].observe(server, now_s)
         up = [each for each in self._hosts.values() if each.seen.is_up]
-        # If most gateways fail, the requests are to blame.
         failing = [each for each in up if now_s < each.trial_until_s]
+        if len(failing) == len(up):  # the requests are to blame, as when they ask for a version that is on its way
+            while failing:
+                failing.pop().pardon()
         failing = sorted(failing, key=lambda each: -each.rest_s)[: len(up) // 2]
         suspects = {each.seen.id for each in failing}
         resting = {each.seen.id for each in failing if now_s < each.rests_until_s}

@@ -34,7 +34,7 @@ def test_there_is_something_to_look_at():
 
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
 def test_a_block_is_of_a_kind_that_is_looked_at(block):
-    assert block.language in {"sh", "python", "toml", "text", "mermaid", ""}, "say what the block holds"
+    assert block.language in {"sh", "python", "toml", "yaml", "text", "mermaid", ""}, "say what the block holds"
 
 
 @pytest.mark.parametrize("block", [*of("text"), *of("")], ids=str)

@@ -234,11 +234,13 @@ def test_a_failing_host_rests_longer_each_time_and_is_tried_with_one_request():
     assert fleet.step().limits == {"0": FIRST_LIMIT}
 
 
-def test_bad_requests_take_at_most_half_of_the_hosts_out():
+def test_bad_requests_take_at_most_half_of_the_hosts_out_and_none_once_all_fail():
     fleet = Simulation(5)
-    for number in range(5):
+    for number in range(4):
         fleet.set(number, failed=100)
     assert list(fleet.step().weights.values()) == [0, 0]
+    fleet.set(4, failed=100)
+    assert list(fleet.step(0.1).weights.values()) == [1, 1]
 
 
 def test_one_idle_host_draws_no_more_sessions_than_it_has_room_for():
