@@ -166,5 +166,7 @@ async def play(root: Path, schedule: Mapping[int, Sequence[Fault]], seed: int, h
                     break
             for task in running:
                 task.cancel()
+    if logs := [each.log.name for each in fleet.processes.values() if b"Traceback" in each.log.read_bytes()]:
+        print("logs with a traceback:", *logs)
     exits = {each.log.stem: each.exits for each in fleet.processes.values() if each.exits}
     return Record(rounds, player.clients.exchanges, read_journal(root), exits)
