@@ -129,7 +129,7 @@ class _Connection(Connection):
     def _generate(self, transport: asyncio.Transport, asked: dict[str, Any], *, is_native: bool) -> None:
         if transport.is_closing():
             return
-        prompt, is_streamed = asked["text" if is_native else "prompt"], bool(asked.get("stream"))
+        prompt, is_streamed = asked.get("prompt"), bool(asked.get("stream"))
         tokens = asked["sampling_params"]["max_new_tokens"] if is_native else asked["max_tokens"]
         self._engine.streams[transport] = tokens
         self._engine.generations[transport] = _Generation(
