@@ -92,3 +92,14 @@ async def test_a_frozen_rank_is_out_of_service_until_it_thaws_and_a_dead_one_for
     request = await long_request(rig)
     os.kill(rank, signal.SIGKILL)
     await notice(rig, "killed", time.monotonic(), request)
+
+
+class TestHealth:
+    SETUPS = ("sessions",)
+
+    async def test_the_probes_pass_a_healthy_engine(self, rig):
+        updater, engine = rig.gateway.updater, rig.gateway.updater.context.engine
+        answer = await engine.call("POST", *await updater.health._token_request())
+        assert (answer.get("meta_info") or answer["usage"])["completion_tokens"] == 1
+        assert await updater.health.diagnose() == ""
+        assert rig.gateway.status.ready

@@ -6,7 +6,8 @@ healthy engine out of service.
 vLLM's /health reads a flag. SGLang's generates a token if the engine is idle, which crashes an engine whose memory is
 being released, and caches a prefix without a version key. So SGLang is asked only while it has requests or is out of
 service. It also answers 503 after 20 s without output, as in a pause or in a long forward pass. So a slow failure
-counts only after the stall limit.
+counts only after the stall limit. Any reply to the gateway's polls counts as output there, so a frozen detokenizer
+goes unnoticed.
 
 Locking: none. A probe is abandoned when the engine is paused, loaded or stopped.
 """
