@@ -6,14 +6,14 @@ import argparse
 import asyncio
 import os
 import re
+import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from local_fleet import termination_as_exit
 from targets import Target, close
 
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
@@ -22,8 +22,20 @@ from . import preemption, rounds
 from .report import report
 from .schedule import draw
 
+T = TypeVar("T")
 Run = Callable[[Path], tuple[dict[str, Any], list[Target]]]
 """Runs with the homes and logs in a folder, and returns the figures and the targets."""
+
+
+async def _stoppable(work: Awaitable[T]) -> T:
+    """Cancel the work at SIGTERM or SIGHUP. An exit in the middle of some other task would leave the fleet running."""
+    task = asyncio.ensure_future(work)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    try:
+        return await task
+    except asyncio.CancelledError:
+        raise SystemExit("scripts/bench_soak: stopped by a signal") from None
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -53,7 +65,7 @@ def _preemption(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
     print(f"{load.streams} streams of {preemption.RATE:g} tokens/s, {load.seconds:g} s, {load.hosts} hosts", end=", ")
     print(f"{os.cpu_count()} cores")
     # Not uvloop: it accepts one connection per turn of the loop, so the engines would lag whenever a turn is long.
-    return lambda root: preemption.report(asyncio.run(preemption.bench(load, root)))
+    return lambda root: preemption.report(asyncio.run(_stoppable(preemption.bench(load, root))))
 
 
 def _faults(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Run:
@@ -76,7 +88,7 @@ def _faults(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Run
         print(f"round {number}", *faults, sep="\n  ", flush=True)
 
     def run(root: Path) -> tuple[dict[str, Any], list[Target]]:
-        figures, targets = report(asyncio.run(rounds.play(root, schedule, seed, hosts, streams)))
+        figures, targets = report(asyncio.run(_stoppable(rounds.play(root, schedule, seed, hosts, streams))))
         listed = {number: [asdict(each) for each in faults] for number, faults in schedule.items()}
         return {"seed": seed, "hosts": hosts, "streams": streams, "schedule": listed} | figures, targets
 
@@ -90,7 +102,7 @@ def main() -> int:
         parser.error(f"--keep {options.keep} exists")
     run = _preemption(parser, options) if options.seed is None else _faults(parser, options)
     raise_open_file_limit()
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
         root = (options.keep or Path(scratch)).absolute()
         root.mkdir(exist_ok=True, parents=True)
         figures, targets = run(root)
