@@ -455,6 +455,10 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
     except GatewayError as error:
         body = msgspec.json.encode(error.body)
         return web.Response(status=error.status, body=body, content_type="application/json", headers=error.headers)
+    except ConnectionError:
+        if request.transport is not None and not request.transport.is_closing():
+            raise
+        return web.Response(status=499)  # aiohttp drops it quietly
     except web.HTTPRequestEntityTooLarge as error:
         problem = InvalidRequestError(f"{error.text}", remedy="send less, or raise gateway.body_limit")
         return web.Response(status=413, body=msgspec.json.encode(problem.body), content_type="application/json")
