@@ -140,7 +140,9 @@ class Balancer:
                 limit = server.requests + server.queued + math.ceil(stats.queued / max(len(up) - len(resting), 1))
             elif number in suspects - resting and stats.queued:
                 limit = min(limit, server.requests + 1)
-            if limit != server.limit:
+            # HAProxy takes from its queue when a request ends or a limit is set, but not when a weight is.
+            has_room = server.is_up and number not in resting and server.requests < limit
+            if limit != server.limit or (has_room and (stats.queued or server.queued)):
                 plan.limits[server.name] = limit
             if (weight := int(number not in resting)) != min(server.weight, 1):
                 plan.weights[server.name] = weight

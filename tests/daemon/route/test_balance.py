@@ -98,6 +98,7 @@ async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_re
     monkeypatch.setattr(balancer, "_LAST_REST_S", 600.0)
     good, bad = stalled(), Host(status=500)
     async with routed([good, bad]) as (router,):
+        await router.step()  # failures count from here
         first = send(router, 10)
         await step_until(router, lambda: [each.weight for each in router.steering.stats.servers].count(0))
         await until(lambda: good.received + bad.received == 10)
@@ -105,6 +106,26 @@ async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_re
         await until(lambda: good.received + bad.received == 20)
         good.released.set()
         assert (set(await second), (await first).count(500), bad.received) == ({200}, failed, failed)
+
+
+@pytest.mark.usefixtures("haproxy")
+async def test_a_resting_host_takes_the_queue_when_it_is_the_last(monkeypatch):
+    monkeypatch.setattr(balancer, "_FIRST_REST_S", 600.0)
+    monkeypatch.setattr(balancer, "_LAST_REST_S", 600.0)
+    monkeypatch.setattr("patchswarm.daemon.gateway.load._FAILURE_S", 0)
+    full, resting = stalled(slots=8), Host(status=500)
+    async with routed([full, resting]) as (router,):
+        await router.step()  # failures count from here
+        await router.haproxy.sync([resting.worker])
+        assert await send(router, 3) == [500] * 3
+        await router.haproxy.sync(router.workers)
+        await step_until(router, lambda: [each.weight for each in router.steering.stats.servers].count(0))
+        resting.status, requests = 200, send(router, FIRST_LIMIT + 5)
+        await step_until(router, lambda: router.steering.stats.queued == 5)
+        router.workers = [resting.worker]
+        await step_until(router, lambda: resting.received == 3 + 5)
+        full.released.set()
+        assert set(await requests) == {200}
 
 
 @pytest.mark.usefixtures("haproxy")
@@ -225,6 +246,7 @@ def test_nothing_queues_while_one_gateway_reports_no_load():
 def test_a_failing_host_rests_longer_each_time_and_is_tried_with_one_request():
     fleet = Simulation(2)
     fleet.queued = 100
+    fleet.set(1, requests=FIRST_LIMIT)
     for rest_s in (1, 2, 4, 8, 16, 16):
         fleet.set(0, failed=fleet.servers[0].failed + 3)
         assert fleet.step().weights == {"0": 0}
