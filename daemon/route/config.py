@@ -310,6 +310,8 @@ frontend {FRONTEND}
     http-request set-header {TAG_HEADER} %[var(proc.tag)]
     # A gateway of another stream or cluster, which may have taken over a server's address, answers 503.
     {rules}
+    # A call that gets one attempt and does not wait must also go to a server that is up.
+    http-request set-var(txn.slot) rand,mod({SLOTS_VARIABLE})
 {_MEASURE}
     http-request set-var(txn.retried) bool(true) if !for_api {{ var(req.size) -m int le {size:d} }}{has_room}
     # Gateways then wait for a share of wait_s, and answer "version not ready" with 503. The client still sees 409.

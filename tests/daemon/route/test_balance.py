@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from benchmarks.balance import Host, routed
 from daemon.single import until
+from local_fleet import free_port
 
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.load import LoadReport
@@ -137,6 +138,16 @@ async def test_a_request_reaches_the_one_host_that_takes_it_although_the_others_
         await until(lambda: hosts[0].received == 30 or requests.done())
         hosts[0].released.set()
         assert set(await requests) == {200}
+
+
+@pytest.mark.usefixtures("haproxy")
+async def test_a_call_that_neither_waits_nor_is_retried_avoids_a_host_that_is_down():
+    async with routed([Host()], retry_buffer_bytes=16384) as (router,):
+        dead = replace(router.workers[0], port=free_port())
+        await router.haproxy.sync([*router.workers, dead], unproven=[dead])
+        for _ in range(4):
+            async with router.session.post("/tokenize", data=bytes(30_000)) as response:
+                assert response.status == 200
 
 
 @pytest.mark.usefixtures("haproxy")
