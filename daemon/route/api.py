@@ -16,6 +16,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from ...protocol.ids import Counter
 from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.proxy.control_right import refuse_routers_guest
@@ -56,8 +57,8 @@ class _Answer(msgspec.Struct):
 
     asked: str = ""
     stream: str | None = None
-    epoch: int | None = None
-    version: int | None = None
+    epoch: Counter | None = None
+    version: Counter | None = None
 
 
 class FleetApi:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import statistics
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import structlog
@@ -39,7 +40,7 @@ _PAUSE_S: Final = 300.0
 
 
 class _Answer(msgspec.Struct):
-    timeout_s: float = _PAUSE_S
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)] = _PAUSE_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +128,7 @@ class FleetPause:
             self._commands -= 1
         if replies.accepted:
             if pause:
-                self._timeout_s = min(
+                self._timeout_s = statistics.median_low(  # one gateway must not decide for all
                     (each.decode(_Answer) or _Answer()).timeout_s for each in replies.accepted.values()
                 )
             for name, reply in (dict.fromkeys(replies.silent) | replies.refused | replies.accepted).items():

@@ -195,6 +195,22 @@ async def test_only_a_current_record_of_a_router_with_the_right_counts(fleet, ro
     assert (answer.status, "last update" in answer.json()["error"]["message"]) == (503, True)
 
 
+async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fleet):
+    async def answer(_request):
+        return web.json_response({"timeout_s": -1, "epoch": -1, "version": -1})
+
+    odd = web.Application()
+    odd.router.add_route("*", "/{path}", answer)
+    gateway = await fleet.gateway()
+    fleet.ports.append((await fleet.enter(TestServer(odd))).port)
+    router = await fleet.router()
+    await call(router, "/pause")
+    await becomes(await fleet.gateway(), paused=True)
+    assert (await router.ask("/update_weights_from_disk", {})).status == 200
+    await call(router, "/resume")
+    assert not await is_paused(gateway)
+
+
 async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet):
     calls = []
 
