@@ -91,8 +91,12 @@ class FleetPause:
     def admits(self, name: str) -> bool:
         """Return whether a gateway will hold a request exactly if the fleet is paused."""
         state, gateway = self._current, self._gateways.get(name) or _Gateway(0)
-        if state is None or gateway.reads_records:
+        if state is None:
             return True
+        if gateway.reads_records:
+            # Requests lack the record if an earlier release printed HAProxy's configuration.
+            is_own_pause = state.mode and self._call and self._call.state.serial == state.serial
+            return not is_own_pause or gateway.serial >= state.serial
         return (gateway.may_hold and gateway.serial == state.serial) if state.mode else not gateway.may_hold
 
     def _adopt(self, state: PauseState, record: str) -> None:

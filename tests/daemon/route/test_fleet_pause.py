@@ -105,11 +105,14 @@ async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet
     await flaky.engine.allow(0)
     running = asyncio.create_task(flaky.generate())
     await flaky.engine.until(lambda: flaky.engine.running)
+    await first.api._pause._read()  # it now knows that both read records
     fleet.cut = {flaky.port}
     await call(first, "/pause_generation")
     pause = first.caller.pause
     assert (await is_paused(steady), await is_paused(flaky)) == (True, False)
+    assert [first.api.admits(str(each.port), (1, 1)) for each in (steady, flaky)] == [True, False]
     fleet.cut = set()
+    await until(lambda: first.api.admits(str(flaky.port), (1, 1)), 30)
     assert (await running).json()["meta_info"]["finish_reason"]["type"] == "abort"
     await flaky.engine.allow(None)
 
