@@ -17,6 +17,8 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
 from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
 from ..gateway.drivers.routes import PAUSES
+from ..gateway.errors import InvalidRequestError
+from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.router_stop import tag_of
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
@@ -114,7 +116,7 @@ class _Syncer:
 
         @web.middleware
         async def release_queue(request: web.Request, handler: Handler) -> web.StreamResponse:
-            if self.router is not None and (request.path in PAUSES or "/abort_request" in request.path):
+            if self.router is not None and await _aborts(request):
                 with self._warning("a pause or an abort misses the queued requests"):
                     await self._steering.release(self.router)
             return await handler(request)
@@ -149,6 +151,13 @@ class _Syncer:
             if self._failures.get(event) != str(error):
                 _log.warning(event, reason=str(error))
             self._failures[event] = str(error)
+
+
+async def _aborts(request: web.Request) -> bool:
+    """Other pauses leave the queue alone, because releasing it splits it evenly, whatever the hosts' speeds."""
+    with contextlib.suppress(InvalidRequestError):  # the gateways answer it
+        return await pause_mode(request) == "abort" if request.path in PAUSES else "/abort_request" in request.path
+    return False
 
 
 async def keep_synced(client: AsyncClient, stream: str, selector: WorkerSelector, router: Haproxy) -> None:

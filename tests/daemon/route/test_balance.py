@@ -2,8 +2,10 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from aiohttp import test_utils
 from benchmarks.balance import Host, routed
 from daemon.single import until
 from local_fleet import free_port
@@ -13,6 +15,7 @@ from patchswarm.daemon.gateway.load import LoadReport
 from patchswarm.daemon.route import balancer, steering
 from patchswarm.daemon.route.balancer import FIRST_LIMIT, UNLIMITED, Balancer
 from patchswarm.daemon.route.haproxy import ServerStats, Stats, find_haproxy
+from patchswarm.daemon.route.main import _Syncer
 
 
 @pytest.fixture
@@ -202,6 +205,25 @@ async def test_a_gateway_sees_the_session_of_a_custom_header():
             await router.post(headers)
     a, again, b, none = (headers.get("X-Patchswarm-Session") for method, headers in seen if method == "POST")
     assert (a == again, len({a, b, none}), none) == (True, 3, None)
+
+
+async def test_only_calls_that_abort_empty_the_queue():
+    syncer = _Syncer(Mock(socket=None), "qwen", Mock(me="", gateways=[]), None)
+    syncer.router, syncer._steering = Mock(), AsyncMock()
+    syncer.extend(app := syncer.api.application())
+    async with test_utils.TestClient(test_utils.TestServer(app)) as client:
+        for path, body, releases in (
+            ("/abort_request", {"rid": "a"}, 1),
+            ("/pause", {}, 1),
+            ("/pause_generation", {}, 1),
+            ("/pause?mode=keep", {}, 0),
+            ("/pause_generation", {"mode": "in_place"}, 0),
+            ("/pause_generation", {"mode": "unknown"}, 0),
+            ("/resume", {}, 0),
+        ):
+            syncer._steering.reset_mock()
+            async with client.post(path, json=body) as response:
+                assert (path, response.status, syncer._steering.release.await_count) == (path, 503, releases)
 
 
 class Simulation:
