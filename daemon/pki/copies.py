@@ -62,6 +62,8 @@ class Copies:
     def hear(self, rival: Rival, *, is_newest: bool) -> None:
         """React to a record of another incarnation. It is not the newest if that daemon has dialed this one."""
         record = self._record
+        if record.behind is not None and rival.serial < record.behind:
+            return  # a third copy that also stands by: the two would wait for each other for ever
         is_alive = not rival.stopped and (rival.incarnation in self._rivals or self.stands_by)
         is_senior = (rival.started_ms, rival.incarnation) < (record.started_ms, record.incarnation)
         if not (self._rivals or self.is_copied):

@@ -13,6 +13,8 @@ from daemon.single import Single, until
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.daemon.net import node_record
+from patchswarm.daemon.pki import copies
+from patchswarm.protocol.swarm.effects import Rival
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 
@@ -51,6 +53,21 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
             with pytest.raises(RefusedError, match="delete its home"):
                 await node.publish("qwen", next(checkpoints))
         assert member.node.replicas["qwen"].current().version == 1
+
+
+@pytest.mark.parametrize(("serial", "stands_by"), [(9002, True), (8000, False)])
+def test_a_copy_waits_for_the_daemon_that_serves_and_not_for_another_that_stands_by(monkeypatch, serial, stands_by):
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: 0)
+    monkeypatch.setattr(copies, "time", clock)
+    record = SimpleNamespace(started_ms=2, incarnation=b"own", behind=None, supersede=lambda _: None)
+    copy = copies.Copies(record, lambda: None, lambda: None)
+    for each in (9000, 9001):
+        copy.hear(Rival(b"first", each, 1), is_newest=True)
+    assert copy.stands_by
+    clock.monotonic = lambda: copies.GONE_S + 1
+    copy.hear(Rival(b"first" if stands_by else b"third", serial, 1), is_newest=stands_by)
+    copy.tick()
+    assert copy.stands_by == stands_by
 
 
 async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monkeypatch):

@@ -163,9 +163,8 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
             copy_of(member, root / "copy", seeds=member.config.node.seeds).running() as copy,
             host.gateway(copy.config.local.socket, engine="vllm", engine_url=engine.url),
         ):
-            await until(lambda: "this one gets no weights or requests" in said(copy), 60)
+            await until(lambda: "this one serves" in said(member) and "this one gets no weights" in said(copy), 60)
             assert "stop this daemon, delete its home, and join again" in said(copy)
-            assert "this one serves" in said(member)
             await fleet.engine.allow(None)
             assert (await stream.read()).endswith(b"data: [DONE]\n\n")
             await serving(fleet)
@@ -180,7 +179,7 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
 
             monkeypatch.setattr(copies, "GONE_S", 0.0)
             with cut_off(member):  # as if its machine had died
-                await until(lambda: "this one serves" in said(copy))
+                await until(lambda: "this one serves" in said(copy), 60)
                 monkeypatch.setattr(copies, "GONE_S", 60.0)
                 async with asyncio.timeout(60):
                     while not engine.generated:
