@@ -214,6 +214,20 @@ def check_partial(answer):
     assert 0 < sum(map(len, logprobs)) == whole["usage"]["completion_tokens"]
 
 
+class TestApiServers:
+    SETUPS = ("vllm-dp2-parallel",)
+
+    async def test_the_requests_of_every_api_server_return_their_tokens(self, machine, started):
+        await machine.publish(started[1].first)
+        await machine.start("--grace", "0", "--update-calls", "wait")
+        await machine.at(1)
+        tasks = await machine.long_requests(8)
+        await machine.output()  # they have all been admitted by then
+        machine.process.terminate()
+        for answer in await asyncio.gather(*tasks):
+            assert re.search(rb'"finish_reason":\s*"abort"', answer.body), answer.body[-600:]
+
+
 class TestPartialResults:
     SETUPS = ("noplugin",)
 

@@ -8,7 +8,7 @@ import hashlib
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -144,6 +144,9 @@ class Engine(Protocol):
 
     async def retract(self) -> None:
         """Stop generating, and discard all KV caches. Running requests are prefilled again after `resume`."""
+
+    async def abort_ids(self, ids: Collection[str]) -> None:
+        """Abort the requests that have these IDs in the engine."""
 
     async def abort_all(self) -> None:
         """End every running request. Each gets the tokens that it has so far."""
@@ -305,6 +308,9 @@ class HttpEngine:
     async def drop_embeddings(self) -> None:
         """Do nothing: by default, `bypasses_cache_key` has such a cache flushed."""
 
+    async def abort_ids(self, ids: Collection[str]) -> None:
+        """Do nothing: by default, an engine has no route for this."""
+
     def has_media(self, request: Members) -> bool:
         """Look in the native routes' fields, and in the parts of messages."""
         if any(bytes(request.get(name, b"null")) != b"null" for name in _MEDIA_FIELDS):
@@ -363,6 +369,14 @@ class HttpEngine:
         if is_tracked and self.limits.stopped:
             raise EngineGoneError(self.limits.stopped, remedy="")
         raise EngineHungError(f"{what} did not answer within {time.monotonic() - began_s:.0f} s")
+
+    async def _post_each(self, path: str, bodies: Iterable[object]) -> None:
+        """Send these at once, and raise the first failure only when none is under way any more."""
+        for outcome in await asyncio.gather(
+            *(self.call("POST", path, each) for each in bodies), return_exceptions=True
+        ):
+            if isinstance(outcome, BaseException):
+                raise outcome
 
     async def _try_keys(self, what: str, method: str, path: str, body: object) -> Any:
         for key in sorted(self._keys, key=lambda key: key != self._accepted.get(path)) or [""]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -60,6 +60,10 @@ class SglangEngine(PluginEngine):
         await self.table("POST", "/pause_generation", {"mode": "retract"})
         with contextlib.suppress(EngineRefusedError):  # the requests are retracted all the same
             await self.call("POST", "/flush_cache", timeout_s=Work.STEP)
+
+    async def abort_ids(self, ids: Collection[str]) -> None:
+        """POST /abort_request for each."""
+        await self._post_each("/abort_request", ({"rid": each} for each in ids))
 
     async def abort_all(self) -> None:
         """POST /abort_request."""

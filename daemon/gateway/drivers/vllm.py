@@ -34,6 +34,7 @@ from .limits import Work
 from .routes import VLLM
 
 _ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
+_ABORTS_PER_RANK: Final = 4
 _ASLEEP: Final = re.compile(r'^vllm:engine_sleep_state\{.*sleep_state="awake".*\} 0\.0$', re.MULTILINE)
 
 
@@ -68,9 +69,18 @@ class VllmEngine(PluginEngine):
         """POST /reset_encoder_cache. The processor's cache stays, because it does not depend on the weights."""
         await self.call("POST", "/reset_encoder_cache", timeout_s=Work.STEP)
 
+    async def abort_ids(self, ids: Collection[str]) -> None:
+        """POST /abort_requests, which would abort all without an ID."""
+        if ids:
+            await self._abort({"request_ids": sorted(ids)})
+
     async def abort_all(self) -> None:
         """POST /abort_requests."""
-        await self.call("POST", "/abort_requests", {})
+        await self._abort({})
+
+    async def _abort(self, body: object) -> None:
+        """By default, as many API servers as ranks accept on one socket, and each aborts only its own requests."""
+        await self._post_each("/abort_requests", [body] * (_ABORTS_PER_RANK * self.ranks if self.ranks > 1 else 1))
 
     async def resume(self) -> None:
         """POST /resume."""

@@ -212,7 +212,7 @@ class GenerationControl:
         call = await _body(request, _VllmAbort)
         if names := call.request_ids:
             self._dismiss(_aborted(), names.__contains__)
-            await self._engine.call("POST", "/abort_requests", call)
+            await self._engine.abort_ids(names)
         elif request.path == "/abort_requests":
             await self._abort_all()
         else:

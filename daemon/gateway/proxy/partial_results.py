@@ -40,6 +40,8 @@ _DROPPED: Final = b'"routed_experts":""'
 _REPEAT_S: Final = 0.5
 _MAX_IDS: Final = 1024
 """Of one request. Each takes a call on SGLang."""
+_FEW_IDS: Final = 32
+"""If all requests are preempted and have more IDs, one call aborts them. Thousands of calls would outlast PARTIAL_S."""
 
 
 class PartialResults:
@@ -102,20 +104,14 @@ class PartialResults:
 
     async def _abort(self, preempted: list[Admission], *, is_repeat: bool) -> None:
         others = [each for each in self._gate.running if not (each.preempted or each.cut)]
-        if is_repeat and not others:
-            # SGLang gives the samples of a request with n > 1 random IDs, so only this call reaches them.
-            with self._gate.held():
-                await self._engine.abort_all()
-            return
         # Clients can choose IDs, and one must not end another's request by choosing the same.
         names = _ids(preempted) - _ids(others)
-        if self._engine.name == "sglang":
-            calls = (self._engine.call("POST", "/abort_request", {"rid": name}) for name in names)
-            for outcome in await asyncio.gather(*calls, return_exceptions=True):
-                if isinstance(outcome, BaseException):
-                    raise outcome
-        elif names:  # without any, vLLM would abort all
-            await self._engine.call("POST", "/abort_requests", {"request_ids": sorted(names)})
+        if others or not (is_repeat or len(names) > _FEW_IDS):
+            await self._engine.abort_ids(names)
+            return
+        # SGLang gives the samples of a request with n > 1 random IDs, so only this call reaches them.
+        with self._gate.held():
+            await self._engine.abort_all()
 
 
 def _ids(admissions: list[Admission]) -> set[str]:

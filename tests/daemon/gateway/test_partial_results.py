@@ -61,6 +61,30 @@ async def test_a_stop_returns_the_tokens_to_those_who_want_them(opened, engine, 
     assert outcome(await refusing) == "GatewayStopping"
 
 
+async def test_a_stop_with_many_requests_takes_no_call_for_each(open_gateway, node, sglang):
+    await node.commit(1)
+    gateway = await open_gateway(sglang, grace_s=0)
+    await gateway.at(1)
+    running = [await start(gateway, sglang, PARTIAL) for _ in range(40)]
+    await gateway.stop()
+    assert {outcome(await each) for each in running} == {("abort", 1)}
+    assert sglang.count("/abort_request") < 10
+
+
+@pytest.mark.parametrize("alone", [False, True])
+async def test_an_abort_reaches_each_of_vllms_api_servers(open_gateway, node, vllm, alone):
+    vllm.replicas = vllm.api_servers = 8
+    await node.commit(1)
+    gateway = await open_gateway(vllm)
+    await gateway.at(1)
+    own = await start(gateway, vllm, PARTIAL | {TAG_HEADER: tag_of("secret")})
+    other = None if alone else await start(gateway, vllm)
+    await gateway.ask("/health", headers={SECRET_HEADER: "secret"})
+    assert outcome(await own) == ("abort", 1)
+    await vllm.allow(None)
+    assert alone or outcome(await other) == ("length", 1)
+
+
 async def test_an_engine_that_does_not_abort_leaves_the_error(opened, engine, monkeypatch):
     monkeypatch.setattr(admission, "PARTIAL_S", 0.05)
     gateway = await opened(grace_s=0)

@@ -18,6 +18,8 @@ class ContractVllm(ContractEngine):
     replicas = 1
     parallel = None
     """The data-parallel settings, if there are replicas."""
+    api_servers = 1
+    """They take aborts in turn, and the last one has all requests."""
     device = "cpu"
     extensible_cache = False
     sleeping = False
@@ -104,7 +106,9 @@ class ContractVllm(ContractEngine):
         return web.json_response({"status": "resumed"})
 
     async def abort_requests(self, request: web.Request) -> web.StreamResponse:
-        self.aborted += (await self._body(request)).get("request_ids") or list(self.running)
+        named = (await self._body(request)).get("request_ids")
+        if self.count(request.path) % self.api_servers == 0:
+            self.aborted += named or list(self.running)
         await self.tell()
         return web.json_response({"status": "aborted"})
 
