@@ -178,6 +178,7 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
             assert list(tunnels_of(member).values()) == [tunnel]
 
             monkeypatch.setattr(copies, "GONE_S", 0.0)
+            copy.driver.renewal.copies._gone_at_s = 0.0
             with cut_off(member):  # as if its machine had died
                 await until(lambda: "this one serves" in said(copy), 60)
                 monkeypatch.setattr(copies, "GONE_S", 60.0)
