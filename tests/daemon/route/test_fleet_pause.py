@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 from dataclasses import replace
 
 import aiohttp
@@ -25,6 +26,15 @@ from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_hapr
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
 from patchswarm.protocol.wire.control import PauseState
+
+pytestmark = pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")
+
+
+@pytest.fixture(autouse=True)
+def collect_sockets():
+    """A server sometimes leaves a connection open when a test ends. Its warning must not fail a later test."""
+    yield
+    gc.collect()
 
 
 class Fleet:
