@@ -351,7 +351,7 @@ class Gateway(Section, frozen=True):
         _doc("'strict' reuses no prefix that other weights have cached; 'session' lets a session keep its own."),
     ] = "strict"
     prefix_cache_age: Annotated[
-        int, msgspec.Meta(ge=1), _doc("With prefix_cache = 'session': how many versions old a cached prefix may be.")
+        int, msgspec.Meta(ge=1), _doc("How many versions old a session's cached prefix may be, if it keeps one.")
     ] = 8
 
     def __post_init__(self) -> None:

@@ -133,8 +133,10 @@ class EngineCommand:
         else:
             added["VLLM_SERVER_DEV_MODE"] = "1"
             added |= {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"} if self.adapters else {}
-        limits = {_START_LIMIT[self.kind]: str(self.start_limit_s)} if self.start_limit_s else {}
-        return limits | child_environment() | added
+        defaults = {_START_LIMIT[self.kind]: str(self.start_limit_s)} if self.start_limit_s else {}
+        if self.kind == "sglang":  # its /health would cache a token without a version key
+            defaults["SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION"] = "0"
+        return defaults | child_environment() | added
 
 
 def _interpreter(program: Path) -> Path:

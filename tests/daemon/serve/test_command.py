@@ -126,7 +126,11 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await serve.until(lambda: "waiting for the first version of stream qwen" in serve.log)
         await publish(head, root, 1)
         await serve.serving(1)
-        assert events(serve, "started")[0]["variables"] == ["SGLANG_ADMIN_API_KEY", "SGLANG_WARMUP_TIMEOUT"]
+        assert events(serve, "started")[0]["variables"] == [
+            "SGLANG_ADMIN_API_KEY",
+            "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION",
+            "SGLANG_WARMUP_TIMEOUT",
+        ]
 
         hold.touch()
         await publish(head, root, 2, {"rope_theta": 2})
