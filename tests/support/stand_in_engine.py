@@ -1,7 +1,7 @@
 """A `vllm` or `sglang` program for `patchswarm serve` to start: a contract server with a worker that outlives it.
 
 It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
-`--hold FILE`, it does not finish its start while that file exists. With a `--node-rank` above 0, it only prints the
+`--hold FILE`, it finishes no start or request while that file exists. With a `--node-rank` above 0, it only prints the
 weights that it started on. It also fails as the JSON in the file of `--fail FILE` says, or else the key `fail` in the
 model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. With `--stall N`,
 a request for N tokens makes three, and then waits to be aborted.
@@ -61,8 +61,12 @@ async def run(given):
         say(reloaded=path)
         return read_weights(path)
 
+    started = asyncio.Event()
+
     async def health(_request):
-        return web.Response(status=503 if given.hold and given.hold.exists() else 200)
+        if not (given.hold and given.hold.exists()):
+            started.set()
+        return web.Response(status=200 if started.is_set() else 503)
 
     contract_vllm.read_weights = contract_sglang.read_weights = reload
 
