@@ -134,6 +134,10 @@ def test_gateway(run, monkeypatch):
     assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4
 
 
+def test_logprobs(run):
+    assert list(run("benchmarks.logprobs", "--megabytes 0.2")["figures"]) == ["response", "stream", "request"]
+
+
 def test_idle(run, monkeypatch):
     monkeypatch.setattr("benchmarks.idle.MEETING_S", 0)
     assert run("benchmarks.idle", "--peers 1 --seconds 0.1")["figures"]["links_of_the_head"] == 1

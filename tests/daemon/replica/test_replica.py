@@ -318,7 +318,7 @@ async def test_serials_rise_across_restarts(root):
         first = OwnRecord(head.identity, head.catalog, "a", ())
         second = OwnRecord(head.identity, head.catalog, "a", ())
         assert second._serial > first._serial + 1000
-        assert second._incarnation != first._incarnation
+        assert second.incarnation != first.incarnation
 
 
 async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member, root):
