@@ -8,8 +8,10 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
-SESSION_HEADERS: Final = ("X-Patchswarm-Session", "X-Session-Id", "X-SMG-Routing-Key")
-"""In order of precedence. A router sets the first if it was told to use a header of the user's choice."""
+ROUTED_SESSION_HEADER: Final = "X-Patchswarm-Session"
+"""A router sets it if it was told to use a header of the user's choice."""
+SESSION_HEADERS: Final = (ROUTED_SESSION_HEADER, "X-Session-Id", "X-SMG-Routing-Key")
+"""In order of precedence."""
 MAX_SESSIONS: Final = 65536
 _SPARE_REQUESTS: Final = 64
 """A session leaves a rank that runs this many requests more than twice those of the least busy one."""

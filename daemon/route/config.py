@@ -37,7 +37,9 @@ from ..errors import BadInputError
 from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, STATUS_HEADER, STREAM_HEADER
 from ..gateway.errors import RAN_HEADER
 from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
+from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.proxy.router_stop import TAG_HEADER
+from ..gateway.sessions import ROUTED_SESSION_HEADER
 from .api import PATHS
 from .workers import is_host
 
@@ -67,7 +69,7 @@ VARIABLES: Final = {
     STREAM_HEADER: "proc.ps_stream",
     CLUSTER_HEADER: "proc.ps_cluster",
     NODE_HEADER: "proc.ps_node",
-    "X-Patchswarm-Pause": "proc.ps_pause",
+    PAUSE_HEADER: "proc.ps_pause",
 }
 """By header, the variable that holds its value in every request and health check."""
 FRONTEND: Final = "endpoint"
@@ -282,7 +284,7 @@ listen {RELAY}
             naming += [f"http-request set-header {NODE_HEADER} {GUEST} unless may_control"]
         if self.session_header.lower() != "x-session-id":
             value = f"req.fhdr({self.session_header})"
-            naming += [f"http-request set-header X-Patchswarm-Session %[{value},sha1,hex] if {{ {value} -m found }}"]
+            naming += [f"http-request set-header {ROUTED_SESSION_HEADER} %[{value},sha1,hex] if {{ {value} -m found }}"]
         rules = "\n    ".join(naming)
         checked = " ".join(f"hdr {header} %[var({name})]" for header, name in VARIABLES.items())
         common = self._gateway_rules(name_header)
