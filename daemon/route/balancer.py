@@ -19,6 +19,8 @@ UNLIMITED: Final = 1_000_000
 FIRST_LIMIT: Final = 64
 _SPARE: Final = 4
 """The least number of requests that may wait in an engine, so that it never waits for the router."""
+_GROWTH: Final = 8
+"""A report raises the limit to at most this many times its own requests, because it may be older than a burst."""
 _FAILURES: Final = 3
 _FIRST_REST_S: Final = 1.0
 _LAST_REST_S: Final = 16.0
@@ -88,7 +90,7 @@ class _Host:
     def _fit(self, report: LoadReport) -> None:
         """Double the limit until requests wait in the engine. Then take this router's share of what it can run."""
         if not report.waiting:
-            self.limit = max(self.limit, 2 * self.seen.requests)
+            self.limit = max(self.limit, min(2 * self.seen.requests, _GROWTH * report.requests))
             return
         spare = max(_SPARE, report.running // 4)
         share = min(self.own, report.requests) * (report.running + spare) / (report.running + report.waiting)

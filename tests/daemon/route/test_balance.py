@@ -262,6 +262,14 @@ def test_a_limit_settles_a_little_above_what_the_engine_runs(slots, sequences, l
     assert fleet.servers[0].limit == limit
 
 
+@pytest.mark.parametrize("reported", [0, 8])
+def test_a_report_from_before_a_burst_raises_no_limit(reported):
+    fleet = Simulation(1)
+    fleet.set(0, requests=FIRST_LIMIT, report=LoadReport(1, reported, reported))
+    fleet.step()
+    assert fleet.servers[0].limit == FIRST_LIMIT
+
+
 def test_routers_share_an_engine_and_a_short_wait_lowers_no_limit():
     fleet = Simulation(1)
     for limit in (FIRST_LIMIT, 20):
