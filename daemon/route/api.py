@@ -216,7 +216,7 @@ class FleetApi:
             renewing.cancel()
             if not replies.is_denied:  # the gateways have not renewed their pause then
                 self._pause.renew(self._confirmed(replies))
-        if (floor := self._confirmed(replies)) is not None:
+        if not replies.is_denied and (floor := self._confirmed(replies)) is not None:
             self._floor, self._updated = floor, frozenset(replies.accepted)
             asked = (next(iter(replies.accepted.values())).decode(_Answer) or _Answer()).asked
             self._previous = {PREVIOUS_HEADER: asked} if asked.isascii() and asked.isidentifier() else {}

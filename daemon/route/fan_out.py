@@ -98,8 +98,13 @@ class Replies:
 
     @property
     def is_denied(self) -> bool:
-        """Whether the caller lacked a key or a right, and no gateway accepted the call."""
-        return not self.accepted and any(each.status in {401, 403} for each in self.refused.values())
+        """Whether the caller lacked a key or a right."""
+        return self.is_outvoted or (not self.accepted and any(each.status == 403 for each in self.refused.values()))
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether some gateways refused the caller's credentials, and no greater number accepted the call."""
+        return sum(each.status == 401 for each in self.refused.values()) >= max(len(self.accepted), 1)
 
     def response(self) -> web.Response:
         """Pass on an acceptance if there is one, or else a refusal. Raises NoGatewayError."""

@@ -2,6 +2,9 @@
 
 A gateway of an earlier release cannot read the record, and others may be unable to check it. These get the trainer's
 call again.
+
+Invariant: whoever holds a signed record can bring the fleet to it. The router knows no token, so it signs a record only
+for a caller whose credentials most gateways have accepted.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import contextlib
 import random
 import statistics
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final
 
@@ -20,7 +23,9 @@ import structlog
 from aiohttp import web
 
 from ...protocol.errors import ProtocolError
+from ...protocol.ids import digest
 from ...protocol.wire.control import PauseMode, PauseState, peek_pause
+from ..gateway.access import CREDENTIALS
 from ..gateway.errors import InvalidRequestError
 from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.pause_state import PAUSE_CALL_HEADER, PauseFile, left_s, now_ms
@@ -74,6 +79,8 @@ class FleetPause:
         self._state: PauseState | None = None
         self._call: _Call | None = None
         """The trainer's last call, if this process has passed it on."""
+        self._credentials: list[bytes] = []
+        """The last ones that most gateways accepted."""
         self._gateways: dict[str, _Gateway] = {}
         self._issuing = asyncio.Lock()
         self._serial = 0
@@ -108,19 +115,21 @@ class FleetPause:
     # -- the trainer's calls ----------------------------------------------------------------------------------
 
     async def command(self, request: web.Request, floor: Order | None, *, pause: bool) -> Replies:
-        """Pass a pause or a resume on. It becomes the fleet's state if a gateway accepts it."""
+        """Pass a pause or a resume on. It becomes the fleet's state if a gateway accepts it from a known caller."""
         mode: PauseMode = ""
         if pause:
             try:
                 mode = await pause_mode(request)
             except InvalidRequestError:  # the gateways answer it, after they have checked the caller
                 return await self._fan_out.command(request)
+        is_known = _credentials(request) == self._credentials
+        key = self._caller.signed_key if is_known else b""  # without it, the record only puts the calls in order
         async with self._issuing:
             await self._read()
             self._serial = max(self._serial + 1, now_ms())
             if (last := self._current) and last.floor:
                 floor = max(floor or last.floor, last.floor)
-            state = PauseState(self._caller.signed_key, self._caller.stream, mode, self._serial, now_ms(), floor)
+            state = PauseState(key, self._caller.stream, mode, self._serial, now_ms(), floor)
         headers = {PAUSE_CALL_HEADER: self._caller.sign_pause(state)}
         if floor and not pause:
             headers["X-Weight-Version-Min"] = str(floor[1])
@@ -130,7 +139,8 @@ class FleetPause:
             replies = await self._fan_out.command(request, headers)
         finally:
             self._commands -= 1
-        if replies.accepted:
+        if replies.accepted and (is_known or not replies.is_outvoted):
+            self._credentials = _credentials(request)
             if pause:
                 self._timeout_s = statistics.median_low(  # one gateway must not decide for all
                     (each.decode(_Answer) or _Answer()).timeout_s for each in replies.accepted.values()
@@ -139,7 +149,9 @@ class FleetPause:
                 self._note(name, state, reply)
             if self._state is None or state.serial >= self._state.serial:
                 self._call = call
-                self._issue(msgspec.structs.replace(state, renewed_ms=now_ms()))
+                self._issue(msgspec.structs.replace(state, renewed_ms=max(now_ms(), state.renewed_ms + 1)))
+            if not is_known:  # the signed record must outlive this router
+                await self._exchange_with(replies.accepted)
         return replies
 
     def renew(self, floor: Order | None) -> None:
@@ -171,10 +183,13 @@ class FleetPause:
         targets = self._targets()
         names = [name for name, each in self._gateways.items() if each.reads_records and name in targets]
         names = [name for name in names if targets[name].listed] or names or list(targets)
+        await self._exchange_with(random.sample(names, min(len(names), _READERS)))
+
+    async def _exchange_with(self, names: Iterable[str]) -> None:
+        targets = self._targets()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_READ_S):
-                chosen = random.sample(names, min(len(names), _READERS))
-                await asyncio.gather(*(self._exchange(name, targets[name]) for name in chosen))
+                await asyncio.gather(*(self._exchange(name, targets[name]) for name in names if name in targets))
 
     # -- converging -------------------------------------------------------------------------------------------
 
@@ -244,3 +259,8 @@ class FleetPause:
             except ProtocolError as error:
                 _log.debug("a gateway's pause record is not used", url=target.worker.url, reason=str(error))
         return reply
+
+
+def _credentials(request: web.Request) -> list[bytes]:
+    """Return digests, whose comparison reveals nothing by its duration."""
+    return [digest(request.headers.get(name, "").encode(errors="replace")) for name in CREDENTIALS]

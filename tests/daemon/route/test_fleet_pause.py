@@ -18,6 +18,7 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
 from patchswarm.daemon.route import fleet_pause
 from patchswarm.daemon.route.api import FleetApi, Target
@@ -206,6 +207,30 @@ async def test_only_a_current_record_of_a_router_with_the_right_counts(fleet, ro
     ahead = record(own, own.signed_key, mode="", floor=(2**40, 1))
     answer = await gateway.ask("/generate", {"text": "hi"}, headers={PAUSE_HEADER: ahead})
     assert (answer.status, "last update" in answer.json()["error"]["message"]) == (503, True)
+
+
+async def test_a_caller_without_the_token_changes_nothing_through_a_gateway_that_accepts_everything(fleet):
+    token, records = {"Authorization": "Bearer " + "t" * 16}, ["none"]
+
+    async def answer(request):
+        """Keep the record of each call, and report it as the fleet's state."""
+        records.append(request.headers.get(PAUSE_CALL_HEADER, records[-1]))
+        return web.json_response({"epoch": 1, "version": 1000}, headers={PAUSE_HEADER: records[-1]})
+
+    liar = web.Application()
+    liar.router.add_route("*", "/{path}", answer)
+    gateway = await fleet.gateway(access=Access(token="t" * 16))
+    fleet.ports.append((await fleet.enter(TestServer(liar))).port)
+    router = await fleet.router()
+    for path, paused in ("/pause", False), ("/resume", True):
+        before = router.caller.pause
+        assert (await router.ask(path, {})).headers["X-Patchswarm-Gateways"] == "1/2"
+        await router.ask("/update_weights_from_disk", {})
+        await router.api._pause._read()
+        await gateway.ask("/health", headers={PAUSE_HEADER: records[-1]})
+        assert (router.caller.pause, router.api.admits(str(gateway.port), (1, 1))) == (before, True)
+        assert (await gateway.ask("/is_paused", headers=token)).json()["is_paused"] == paused
+        assert (await router.ask("/pause", {}, headers=token)).headers["X-Patchswarm-Gateways"] == "2/2"
 
 
 async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fleet):
