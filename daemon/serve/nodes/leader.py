@@ -57,6 +57,8 @@ class Seat(Member):
         self.refusal = ""
         """Why the last claim to the empty seat was refused."""
         self.node = ""
+        self.ordered = ""
+        """The start that the answer to its last report named."""
         self._heard_s = 0.0
         self._news = asyncio.Event()
 
@@ -69,6 +71,11 @@ class Seat(Member):
     def state(self) -> str:
         """Why it does not have the latest version, or ""."""
         return self.report.state if self.report else ""
+
+    @property
+    def may_run(self) -> bool:
+        """Whether it runs a process, or has been told to and has not reported since."""
+        return self.report is not None and (self.report.running or self.ordered not in {"", self.report.start})
 
     def hear(self, node: str, report: Report, url: str) -> None:
         """Record a report that was accepted."""
@@ -96,7 +103,7 @@ class Seat(Member):
             gone = self.report and ("has left" if self.report.leaving else "does not answer")
             new = f"has not joined with --node-rank {self.rank} and this node's --group-port"
             return f"{self.name} {self.refusal or gone or new}"
-        return f"{self.name} is stopping" if self.report.leaving or self.report.running else ""
+        return f"{self.name} is stopping" if self.report.leaving or self.may_run else ""
 
     async def until_committed(self, version: VersionInfo) -> None:
         """Wait for as long as the member is in contact. Raises GroupNotReadyError."""
@@ -173,7 +180,9 @@ class Leader(OtherNodes):
         if not seat.is_open_to(node, report):
             return Refusal(f"{seat.name} has this --node-rank")
         seat.hear(node, report, f"https://{format_address(address, report.port)}")
-        return self._order if self._lives.get(seat.rank) == report.life else Order()
+        order = self._order if self._lives.get(seat.rank) == report.life else Order()
+        seat.ordered = order.start
+        return order
 
     def _laggard(self) -> str:
         """Name a member that keeps the running engine from this node's newest version."""
@@ -221,7 +230,7 @@ class Leader(OtherNodes):
         finally:
             until_s = time.monotonic() + _STOP_S
             while time.monotonic() < until_s and any(  # noqa: ASYNC110 -- silence has no event
-                seat.report and seat.report.running and seat.silent_s < _QUIET_S for seat in self.seats
+                seat.may_run and seat.silent_s < _QUIET_S for seat in self.seats
             ):
                 await asyncio.sleep(_POLL_S)
 

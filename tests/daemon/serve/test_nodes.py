@@ -236,6 +236,21 @@ async def test_a_node_that_has_given_up_its_part_ends_the_start():
         assert leader._end_of(leader.seats[0]) == (why and NodeEnd(why))
 
 
+async def test_a_stop_waits_for_a_node_that_has_not_reported_since_it_was_told_to_start():
+    leader = Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0)
+    leader._lives = {1: "x"}
+    report = Report(rank=1, life="x", host="h", settings={}, port=1, token="t")
+    start = leader.beside(contextlib.nullcontext(), SimpleNamespace(version=1, info=SimpleNamespace(manifest="")))
+    await start.__aenter__()
+    report = msgspec.structs.replace(report, start=leader._admit("other", report, "::1").start)
+    stopping = asyncio.ensure_future(start.__aexit__(None, None, None))
+    for running in True, False:
+        await asyncio.sleep(0)
+        assert not stopping.done()
+        assert leader._admit("other", msgspec.structs.replace(report, running=running), "::1") == Order()
+    await stopping
+
+
 @pytest.mark.parametrize(
     ("kind", "arguments", "placement", "added"),
     [
