@@ -64,7 +64,7 @@ def main() -> int:
         figures[name] = {"cpu_s": [plain[0], odd[0]], "peak_mib": [plain[1], odd[1]]}
         for what, without, with_one in zip(("CPU time", "memory"), plain, odd, strict=True):
             targets.append(Target(f"{name}: {what} with -Infinity over without", with_one / without, LIMIT, unit="x"))
-    return close(figures, targets, options.json)
+    return close({"figures": figures}, targets, options.json)
 
 
 if __name__ == "__main__":
