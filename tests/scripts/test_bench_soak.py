@@ -37,6 +37,7 @@ def stream(weights, start, end, reason=b"length", made_s=0):
         (200, stream([2], 2, 2, b"abort"), {}, "aborted"),
         (200, stream([1], 2, 2, b"abort"), {}, "wrong"),
         (200, stream([2, 2], 2, 2).removesuffix(DONE), {}, "lost"),
+        (200, stream([2, 3], 2, 3).removesuffix(DONE), {"max_version": 2}, "wrong"),
         (503, b"{}", {}, "lost"),
         (HUNG, b"", {}, "hung"),
         (409, b"superseded", {"min_version": 3}, "lost"),

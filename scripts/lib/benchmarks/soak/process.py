@@ -32,7 +32,8 @@ def children(pid: int) -> list[int]:
 class Process:
     """One program, which listens at `address` once it has started.
 
-    `exits` holds the exit code of each end after that, unless a fault of its own has caused it.
+    `exits` holds the exit code of each end after that, unless a fault of its own has caused it. One that outlives its
+    children is killed, and that counts too.
     """
 
     def __init__(
@@ -96,8 +97,10 @@ class Process:
         async with self._faulty:
             assert self._process is not None
             self._signal(signal.SIGTERM if way == "SIGTERM" else signal.SIGKILL, of_children=of_children)
-            with contextlib.suppress(TimeoutError):
+            try:
                 await asyncio.wait_for(self._process.wait(), NOTICE_S)
+            except TimeoutError:
+                self.exits += [-signal.SIGKILL] if of_children else []
             self._signal(signal.SIGKILL)
             await self._process.wait()
             await asyncio.sleep(for_s)
