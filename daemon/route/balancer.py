@@ -20,7 +20,10 @@ FIRST_LIMIT: Final = 64
 _SPARE: Final = 4
 """The least number of requests that may wait in an engine, so that it never waits for the router."""
 _GROWTH: Final = 8
-"""A report raises the limit to at most this many times its own requests, because it may be older than a burst."""
+"""A report may be older than a burst, so it raises the limit to at most this many times its own requests.
+
+Requests that the gateway holds back are in no report. They count once they have been there for two reports.
+"""
 _FAILURES: Final = 3
 _FIRST_REST_S: Final = 1.0
 _LAST_REST_S: Final = 16.0
@@ -44,6 +47,7 @@ class _Host:
     seen: ServerStats
     limit: int = FIRST_LIMIT
     report: LoadReport | None = None
+    requests_at_report: int = 0
     failures: int = 0
     """By how many its failures have exceeded its successes since it last had more of those."""
     rest_s: float = 0.0
@@ -69,6 +73,7 @@ class _Host:
         before, self.seen = self.seen, server
         if server.report and server.report != self.report:
             self._fit(server.report)
+            self.requests_at_report = server.requests
         self.report = self.report if server.is_silent else server.report
         succeeded, failed = server.succeeded - before.succeeded, server.failed - before.failed
         if now_s < self.rests_until_s:
@@ -90,7 +95,8 @@ class _Host:
     def _fit(self, report: LoadReport) -> None:
         """Double the limit until requests wait in the engine. Then take this router's share of what it can run."""
         if not report.waiting:
-            self.limit = max(self.limit, min(2 * self.seen.requests, _GROWTH * report.requests))
+            most = max(_GROWTH * report.requests, 2 * self.requests_at_report)
+            self.limit = max(self.limit, min(2 * self.seen.requests, most))
             return
         spare = max(_SPARE, report.running // 4)
         share = min(self.own, report.requests) * (report.running + spare) / (report.running + report.waiting)

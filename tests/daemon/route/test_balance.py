@@ -270,6 +270,14 @@ def test_a_report_from_before_a_burst_raises_no_limit(reported):
     assert fleet.servers[0].limit == FIRST_LIMIT
 
 
+def test_requests_that_wait_in_the_gateway_for_a_version_do_not_keep_others_out():
+    fleet = Simulation(1)
+    for serial in 1, 2:
+        fleet.set(0, requests=FIRST_LIMIT, report=LoadReport(serial))
+        fleet.step()
+    assert fleet.servers[0].limit == 2 * FIRST_LIMIT
+
+
 def test_routers_share_an_engine_and_a_short_wait_lowers_no_limit():
     fleet = Simulation(1)
     for limit in (FIRST_LIMIT, 20):
