@@ -25,7 +25,7 @@ from ..gateway.proxy.update_calls import PREVIOUS_HEADER
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics
-from .fan_out import FanOut, Replies, Target
+from .fan_out import FanOut, NoGatewayError, Replies, Target
 from .fleet_pause import FleetPause
 
 __all__ = ["PATHS", "FleetApi", "Target"]
@@ -65,6 +65,7 @@ class FleetApi:
     """The router's own routes, and the state that keeps a host that missed a call from getting requests.
 
     `gateways` returns every reachable gateway by its ID. `resync` returns once the router's list reflects `admits`.
+    `redial` waits for lost tunnels, and returns whether any may have been lost.
     """
 
     def __init__(
@@ -76,7 +77,9 @@ class FleetApi:
         ca_file: Path | None = None,
         tls: bool = False,
         caller: Caller | None = None,
+        redial: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        self._redial = redial
         self._gateways = gateways
         self._resync = resync
         self._stream = stream
@@ -103,7 +106,7 @@ class FleetApi:
 
     def application(self) -> web.Application:
         """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""
-        app = web.Application(middlewares=[_answer_errors])
+        app = web.Application(middlewares=[_answer_errors, self._repeat_after_redial])
         app.cleanup_ctx.extend((self._fan_out.lifetime, self._pause.lifetime))
         app.router.add_get("/workers", self._workers)
         app.router.add_get("/workers/{id:.+}", self._worker)
@@ -198,6 +201,15 @@ class FleetApi:
 
     # -- control ----------------------------------------------------------------------------------------------
 
+    @web.middleware
+    async def _repeat_after_redial(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except NoGatewayError:
+            if not (request.path in _CONTROL and self._redial and await self._redial()):
+                raise
+        return await handler(request)
+
     async def _broadcast(self, request: web.Request) -> web.Response:
         return (await self._fan_out.command(request)).response()
 
@@ -208,15 +220,24 @@ class FleetApi:
         return replies.response()
 
     async def _update(self, request: web.Request) -> web.Response:
-        """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer."""
+        """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer.
+
+        For a caller with new credentials, all must answer, because the quickest would decide the vote on them.
+        """
         replies, renewing = Replies(request.path), asyncio.create_task(self._pause.keep_renewed())
+        is_known = self._pause.knows(request)
         try:
-            replies = await self._fan_out.update(request, self._previous, self._confirmed)
+            replies = await self._fan_out.update(
+                request, self._previous, self._confirmed if is_known else lambda _: None
+            )
         finally:
             renewing.cancel()
-            if not replies.is_denied:  # the gateways have not renewed their pause then
+            is_allowed = (is_known and bool(replies.accepted)) or not replies.is_denied
+            if is_allowed:  # otherwise, the gateways have not renewed their pause
                 self._pause.renew(self._confirmed(replies))
-        if not replies.is_denied and (floor := self._confirmed(replies)) is not None:
+        if not is_known:
+            self._pause.count_votes(request, replies)
+        if is_allowed and (floor := self._confirmed(replies)) is not None:
             self._floor, self._updated = floor, frozenset(replies.accepted)
             asked = (next(iter(replies.accepted.values())).decode(_Answer) or _Answer()).asked
             self._previous = {PREVIOUS_HEADER: asked} if asked.isascii() and asked.isidentifier() else {}

@@ -114,6 +114,17 @@ class FleetPause:
 
     # -- the trainer's calls ----------------------------------------------------------------------------------
 
+    def knows(self, request: web.Request) -> bool:
+        """Return whether most gateways have accepted the caller's credentials."""
+        return _credentials(request) == self._credentials
+
+    def count_votes(self, request: web.Request, replies: Replies) -> None:
+        """Remember or forget the caller's credentials after a call that has waited for all listed gateways."""
+        if replies.is_outvoted:
+            self._credentials = [] if self.knows(request) else self._credentials
+        elif replies.accepted:
+            self._credentials = _credentials(request)
+
     async def command(self, request: web.Request, floor: Order | None, *, pause: bool) -> Replies:
         """Pass a pause or a resume on. It becomes the fleet's state if a gateway accepts it from a known caller."""
         mode: PauseMode = ""
@@ -122,7 +133,7 @@ class FleetPause:
                 mode = await pause_mode(request)
             except InvalidRequestError:  # the gateways answer it, after they have checked the caller
                 return await self._fan_out.command(request)
-        is_known = _credentials(request) == self._credentials
+        is_known = self.knows(request)
         key = self._caller.signed_key if is_known else b""  # without it, the record only puts the calls in order
         async with self._issuing:
             await self._read()
@@ -139,8 +150,8 @@ class FleetPause:
             replies = await self._fan_out.command(request, headers)
         finally:
             self._commands -= 1
+        self.count_votes(request, replies)
         if replies.accepted and (is_known or not replies.is_outvoted):
-            self._credentials = _credentials(request)
             if pause:
                 self._timeout_s = statistics.median_low(  # one gateway must not decide for all
                     (each.decode(_Answer) or _Answer()).timeout_s for each in replies.accepted.values()

@@ -61,7 +61,15 @@ class _Syncer:
         self._caller = Caller(stream, selector.me)
         self._caller.daemon = client
         ca_file, tls = (config.ca_file, config.tls_cert is not None) if config else (None, False)
-        self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls, caller=self._caller)
+        self.api = FleetApi(
+            self._targets,
+            self.sync,
+            stream=stream,
+            ca_file=ca_file,
+            tls=tls,
+            caller=self._caller,
+            redial=self._outages.redial,
+        )
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""

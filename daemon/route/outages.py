@@ -135,6 +135,13 @@ class Outages:
             finally:
                 self._held.remove(task)
 
+    async def redial(self) -> bool:
+        """Wait as a held request does, and return True. Return False at once if no gateway has used a tunnel."""
+        if not self._tunneled:
+            return False
+        await self._until_over()
+        return True
+
     async def _until_over(self) -> None:
         """HAProxy may know of a loss before the selector does, so the first answer needs a fresh view."""
         with contextlib.suppress(TimeoutError):

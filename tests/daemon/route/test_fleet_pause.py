@@ -233,6 +233,38 @@ async def test_a_caller_without_the_token_changes_nothing_through_a_gateway_that
         assert (await router.ask("/pause", {}, headers=token)).headers["X-Patchswarm-Gateways"] == "2/2"
 
 
+async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
+    async def gateway(token, version, delay_s=0.0):
+        async def answer(request):
+            await asyncio.sleep(delay_s)
+            status = 200 if token in {None, request.headers.get("Authorization")} else 401
+            return web.json_response({"epoch": 1, "version": version}, status=status)
+
+        app = web.Application()
+        app.router.add_route("*", "/{path}", answer)
+        fleet.ports.append((await fleet.enter(TestServer(app))).port)
+
+    async def update(**headers):
+        await router.ask("/update_weights_from_disk", {}, headers=headers)
+        return router.api._floor
+
+    await gateway(None, 0)
+    router = await fleet.router()
+    await call(router, "/resume")  # alone, it wins the vote for a caller without the token
+    for delay_s in 0.02, 0.04, 0.06:
+        await gateway("right", 1, delay_s)
+    await call(router, "/resume")
+    record = router.caller.pause
+    await call(router, "/pause")
+    assert (await update(), router.caller.pause) == (None, record)
+
+    del fleet.ports[0]
+    await gateway("another", 1)
+    for _ in "new", "known":
+        router.api._floor = None
+        assert await update(Authorization="right") == (1, 1)
+
+
 async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fleet):
     async def answer(_request):
         return web.json_response({"timeout_s": -1, "epoch": -1, "version": -1})

@@ -28,7 +28,7 @@ from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route import outages
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
-from patchswarm.daemon.route.main import keep_synced
+from patchswarm.daemon.route.main import _serve_api, _Syncer, keep_synced
 from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.protocol.wire.messages import ObjectKind
 
@@ -42,14 +42,18 @@ async def fleet(root):
         await head.publish("qwen", root / "v1")
         session = await stack.enter_async_context(aiohttp.ClientSession())
 
-        async def router(node=head, *, allows=lambda _: False, ca_file=None):
+        async def router(node=head, *, allows=lambda _: False, ca_file=None, has_api=False):
             config = RouterConfig(listen=("127.0.0.1", free_port()), ca_file=ca_file)
             client = await stack.enter_async_context(AsyncClient(node.config.local.socket))
             haproxy = await stack.enter_async_context(run_haproxy(config))
             selector = WorkerSelector(
                 node.identity.node_id.hex(), allows, max_lag=1, require_tls=bool(ca_file), identify=identify
             )
-            task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
+            if has_api:
+                syncer = _Syncer(client, "qwen", selector, config)
+                task = asyncio.create_task(syncer.run(haproxy, await stack.enter_async_context(_serve_api(syncer.api))))
+            else:
+                task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
             await until(lambda: head.driver.swarm.gossip.nodes.get(node.identity.node_id, NO_RECORD).routing)
