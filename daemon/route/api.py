@@ -7,6 +7,7 @@ the only worker, and repeats each control call on the gateways that it knows at 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +26,7 @@ from ..gateway.proxy.update_calls import PREVIOUS_HEADER
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics
-from .fan_out import FanOut, NoGatewayError, Replies, Target
+from .fan_out import FanOut, Replies, Target
 from .fleet_pause import FleetPause
 
 __all__ = ["PATHS", "FleetApi", "Target"]
@@ -45,6 +46,7 @@ PATHS: Final = (
 """The paths that are served here, besides those below /workers/."""
 
 _WORKER_ID: Final = "patchswarm"
+_VOTE_S: Final = 2.0
 
 
 class _Registration(msgspec.Struct):
@@ -65,7 +67,7 @@ class FleetApi:
     """The router's own routes, and the state that keeps a host that missed a call from getting requests.
 
     `gateways` returns every reachable gateway by its ID. `resync` returns once the router's list reflects `admits`.
-    `redial` waits for lost tunnels, and returns whether any may have been lost.
+    `redial` is that of `FanOut`.
     """
 
     def __init__(
@@ -79,13 +81,12 @@ class FleetApi:
         caller: Caller | None = None,
         redial: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self._redial = redial
         self._gateways = gateways
         self._resync = resync
         self._stream = stream
         self._scheme = "https" if tls else "http"
         caller = caller or Caller(stream)
-        self._fan_out = FanOut(gateways, ca_file, caller)
+        self._fan_out = FanOut(gateways, ca_file, caller, redial)
         self._pause = FleetPause(gateways, self._fan_out, caller)
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
@@ -106,7 +107,7 @@ class FleetApi:
 
     def application(self) -> web.Application:
         """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""
-        app = web.Application(middlewares=[_answer_errors, self._repeat_after_redial])
+        app = web.Application(middlewares=[_answer_errors])
         app.cleanup_ctx.extend((self._fan_out.lifetime, self._pause.lifetime))
         app.router.add_get("/workers", self._workers)
         app.router.add_get("/workers/{id:.+}", self._worker)
@@ -201,15 +202,6 @@ class FleetApi:
 
     # -- control ----------------------------------------------------------------------------------------------
 
-    @web.middleware
-    async def _repeat_after_redial(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        try:
-            return await handler(request)
-        except NoGatewayError:
-            if not (request.path in _CONTROL and self._redial and await self._redial()):
-                raise
-        return await handler(request)
-
     async def _broadcast(self, request: web.Request) -> web.Response:
         return (await self._fan_out.command(request)).response()
 
@@ -222,17 +214,18 @@ class FleetApi:
     async def _update(self, request: web.Request) -> web.Response:
         """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer.
 
-        For a caller with new credentials, all must answer, because the quickest would decide the vote on them.
+        For a caller with new credentials, it first gets time to refuse them, or the quickest would decide the vote.
         """
         replies, renewing = Replies(request.path), asyncio.create_task(self._pause.keep_renewed())
         is_known = self._pause.knows(request)
+        voted_s = time.monotonic() + (0 if is_known else _VOTE_S)
         try:
             replies = await self._fan_out.update(
-                request, self._previous, self._confirmed if is_known else lambda _: None
+                request, self._previous, lambda each: self._confirmed(each) if time.monotonic() >= voted_s else None
             )
         finally:
             renewing.cancel()
-            is_allowed = (is_known and bool(replies.accepted)) or not replies.is_denied
+            is_allowed = not (replies.is_rejected if is_known and replies.accepted else replies.is_denied)
             if is_allowed:  # otherwise, the gateways have not renewed their pause
                 self._pause.renew(self._confirmed(replies))
         if not is_known:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -23,6 +23,7 @@ from ..gateway.access import CREDENTIALS
 from ..gateway.errors import GatewayError
 from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.version_policy import Order
+from ..tunnel.answers import is_no_gateway
 from .caller import Caller
 from .workers import Worker
 
@@ -104,7 +105,16 @@ class Replies:
     @property
     def is_outvoted(self) -> bool:
         """Whether some gateways refused the caller's credentials, and no greater number accepted the call."""
-        return sum(each.status == 401 for each in self.refused.values()) >= max(len(self.accepted), 1)
+        return self._unauthorized >= max(len(self.accepted), 1)
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether those that refused the credentials are the majority, whatever the silent gateways would say."""
+        return self._unauthorized > len(self.accepted) + len(self.silent)
+
+    @property
+    def _unauthorized(self) -> int:
+        return sum(each.status == 401 for each in self.refused.values())
 
     def response(self) -> web.Response:
         """Pass on an acceptance if there is one, or else a refusal. Raises NoGatewayError."""
@@ -119,9 +129,19 @@ class Replies:
 
 
 class FanOut:
-    """Sends a caller's request, with the caller's own credentials, to every reachable gateway."""
+    """Sends a caller's request, with the caller's own credentials, to every reachable gateway.
 
-    def __init__(self, gateways: Callable[[], Mapping[str, Target]], ca_file: Path | None, caller: Caller) -> None:
+    A command or an update that none answers is repeated once if `redial`, which waits for lost tunnels, returns True.
+    """
+
+    def __init__(
+        self,
+        gateways: Callable[[], Mapping[str, Target]],
+        ca_file: Path | None,
+        caller: Caller,
+        redial: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        self._redial = redial
         self._caller = caller
         self._gateways = gateways
         self._session: aiohttp.ClientSession | None = None
@@ -158,13 +178,25 @@ class FanOut:
 
     async def command(self, request: web.Request, headers: Mapping[str, str] | None = None) -> Replies:
         """Wait for the listed gateways, and briefly for the others."""
-        return await self._gather(request, request.raw_path, headers or {}, lambda _: None, unlisted_s=UNLISTED_S)
+        return await self._call(request, headers or {}, lambda _: None, UNLISTED_S)
 
     async def update(
         self, request: web.Request, headers: Mapping[str, str], confirmed: Callable[[Replies], Order | None]
     ) -> Replies:
         """Wait for the listed gateways that are not known to serve the version that `confirmed` returns."""
-        return await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=0)
+        return await self._call(request, headers, confirmed, 0)
+
+    async def _call(
+        self,
+        request: web.Request,
+        headers: Mapping[str, str],
+        confirmed: Callable[[Replies], Order | None],
+        unlisted_s: float,
+    ) -> Replies:
+        replies = await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=unlisted_s)
+        if not (replies.accepted or replies.refused) and self._redial and await self._redial():
+            return await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=unlisted_s)
+        return replies
 
     async def _gather(
         self,
@@ -257,6 +289,8 @@ class FanOut:
                     body += chunk
                     if len(body) > _MAX_REPLY_BYTES:
                         return None
+                if is_no_gateway(response.status, bytes(body)):  # the tunnel's own answer
+                    return None
                 return Reply(
                     response.status, response.content_type, bytes(body), response.headers.get(PAUSE_HEADER, "")
                 )

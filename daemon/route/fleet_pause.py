@@ -119,10 +119,8 @@ class FleetPause:
         return _credentials(request) == self._credentials
 
     def count_votes(self, request: web.Request, replies: Replies) -> None:
-        """Remember or forget the caller's credentials after a call that has waited for all listed gateways."""
-        if replies.is_outvoted:
-            self._credentials = [] if self.knows(request) else self._credentials
-        elif replies.accepted:
+        """Remember the caller's credentials if most gateways have accepted them."""
+        if replies.accepted and not replies.is_outvoted:
             self._credentials = _credentials(request)
 
     async def command(self, request: web.Request, floor: Order | None, *, pause: bool) -> Replies:
@@ -151,6 +149,8 @@ class FleetPause:
         finally:
             self._commands -= 1
         self.count_votes(request, replies)
+        if replies.is_rejected and not pause and self.knows(request):  # a signed pause needs a signed resume
+            self._credentials = []
         if replies.accepted and (is_known or not replies.is_outvoted):
             if pause:
                 self._timeout_s = statistics.median_low(  # one gateway must not decide for all

@@ -19,6 +19,11 @@ def no_gateway(message: str) -> bytes:
     return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 
 
+def is_no_gateway(status: int, body: bytes) -> bool:
+    """Return whether a response is one of `no_gateway`."""
+    return status == 503 and body.startswith(b'{"error":{"type":"NoGateway"')
+
+
 async def is_frozen(host: str, port: int) -> bool:
     """Return whether a server lets a health check wait for FROZEN_S. One with TLS shows life by hanging up."""
     with contextlib.suppress(OSError):

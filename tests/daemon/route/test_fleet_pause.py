@@ -248,21 +248,37 @@ async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
         await router.ask("/update_weights_from_disk", {}, headers=headers)
         return router.api._floor
 
-    await gateway(None, 0)
+    await gateway(None, 1000)
     router = await fleet.router()
     await call(router, "/resume")  # alone, it wins the vote for a caller without the token
     for delay_s in 0.02, 0.04, 0.06:
         await gateway("right", 1, delay_s)
+    assert await update() is None
+    await call(router, "/pause")
     await call(router, "/resume")
+    assert router.api._pause._state.mode == ""
     record = router.caller.pause
     await call(router, "/pause")
     assert (await update(), router.caller.pause) == (None, record)
 
     del fleet.ports[0]
     await gateway("another", 1)
-    for _ in "new", "known":
+    for is_known in False, True:
+        assert bool(router.api._pause._credentials) == is_known
         router.api._floor = None
         assert await update(Authorization="right") == (1, 1)
+
+
+async def test_a_pause_that_has_waited_for_a_redial_does_not_overtake_a_later_resume(fleet):
+    gateway, router = await fleet.gateway(), await fleet.router()
+
+    async def redial():
+        fleet.cut = set()
+        await call(router, "/resume")
+        return True
+
+    fleet.cut, router.api._fan_out._redial = {gateway.port}, redial
+    assert ((await router.ask("/pause", {})).status, await is_paused(gateway)) == (409, False)
 
 
 async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fleet):

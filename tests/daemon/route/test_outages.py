@@ -92,16 +92,18 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
                 assert (await request).json()["error"]["type"] == "NoGateway"
 
 
-async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch):  # noqa: F811
+@pytest.mark.parametrize("path", ["/pause", "/abort_requests", "/update_weights_from_disk"])
+async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):  # noqa: F811
     waits, redial = [], outages.Outages.redial
     monkeypatch.setattr(outages.Outages, "redial", lambda self: waits.append(self) or redial(self))
+    await fleet.head.publish("qwen", root / "v1", label="weight_v000002")
     endpoint = await fleet.router(has_api=True)
-    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet, wait_on_update_calls=True):
         await serving(fleet)
         with cut_off(member):
-            pause = asyncio.create_task(endpoint.ask("/pause", {}))
+            call = asyncio.create_task(endpoint.ask(path, {"weight_version": "2"} if "update" in path else {}))
             await until(lambda: waits and waits[0].is_waiting)
-        assert (await pause).headers["X-Patchswarm-Gateways"] == "1/1"
+        assert (await call).headers["X-Patchswarm-Gateways"] == "1/1", (await call).body
 
 
 async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):  # noqa: F811
