@@ -7,6 +7,7 @@ the only worker, and repeats each control call on the gateways that it knows at 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -47,6 +48,7 @@ PATHS: Final = (
 
 _WORKER_ID: Final = "patchswarm"
 _VOTE_S: Final = 2.0
+"""How long after the first acceptance of new credentials the other gateways may refuse them."""
 
 
 class _Registration(msgspec.Struct):
@@ -218,11 +220,16 @@ class FleetApi:
         """
         replies, renewing = Replies(request.path), asyncio.create_task(self._pause.keep_renewed())
         is_known = self._pause.knows(request)
-        voted_s = time.monotonic() + (0 if is_known else _VOTE_S)
+        voted_s = 0.0 if is_known else math.inf
+
+        def confirmed(so_far: Replies) -> Order | None:
+            nonlocal voted_s
+            if so_far.accepted:
+                voted_s = min(voted_s, time.monotonic() + _VOTE_S)
+            return self._confirmed(so_far) if time.monotonic() >= voted_s else None
+
         try:
-            replies = await self._fan_out.update(
-                request, self._previous, lambda each: self._confirmed(each) if time.monotonic() >= voted_s else None
-            )
+            replies = await self._fan_out.update(request, self._previous, confirmed)
         finally:
             renewing.cancel()
             is_allowed = not (replies.is_rejected if is_known and replies.accepted else replies.is_denied)

@@ -21,7 +21,7 @@ from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
 from patchswarm.daemon.route import fleet_pause
-from patchswarm.daemon.route.api import FleetApi, Target
+from patchswarm.daemon.route.api import _VOTE_S, FleetApi, Target
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
@@ -263,6 +263,13 @@ async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
 
     del fleet.ports[0]
     await gateway("another", 1)
+
+    async def redial():
+        await asyncio.sleep(_VOTE_S)
+        fleet.cut = set()
+        return True
+
+    fleet.cut, router.api._fan_out._redial = set(fleet.ports), redial
     for is_known in False, True:
         assert bool(router.api._pause._credentials) == is_known
         router.api._floor = None
