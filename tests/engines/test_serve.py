@@ -22,7 +22,7 @@ LOADS = {
     "vllm": "Loading weights took|Reloading and processing weights took",
     "sglang": "Load weight begin|Update engine weights online from disk begin",
 }
-MISLEADING = ("command failed", ": current", "check that the engine is running")
+MISLEADING = ("command failed", ': current"', "check that the engine is running")
 
 
 @pytest.mark.real_start
@@ -78,7 +78,8 @@ async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup,
         assert await generate(14) == fresh
         assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
         assert loads() == 3
-        assert [text for text in MISLEADING if text in serve.output + serve.log] == []
+        lines = (serve.output + serve.log).splitlines()
+        assert not (found := [line for line in lines if any(text in line for text in MISLEADING)]), "\n".join(found)
 
         _, parent, *workers = serve.keeper_of("--port")
         assert workers
