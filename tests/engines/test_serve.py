@@ -22,7 +22,8 @@ LOADS = {
     "vllm": "Loading weights took|Reloading and processing weights took",
     "sglang": "Load weight begin|Update engine weights online from disk begin",
 }
-MISLEADING = ("command failed", ': current"', "check that the engine is running")
+# SGLang's own warning about open files says ": current limit".
+MISLEADING = re.compile(r"command failed|patchswarm: \w+ failed|: current(?! limit)|check that the engine is running")
 
 
 @pytest.mark.real_start
@@ -79,7 +80,7 @@ async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup,
         assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
         assert loads() == 3
         lines = (serve.output + serve.log).splitlines()
-        assert not (found := [line for line in lines if any(text in line for text in MISLEADING)]), "\n".join(found)
+        assert not (found := [line for line in lines if MISLEADING.search(line)]), "\n".join(found)
 
         _, parent, *workers = serve.keeper_of("--port")
         assert workers
