@@ -69,7 +69,7 @@ class FleetApi:
     """The router's own routes, and the state that keeps a host that missed a call from getting requests.
 
     `gateways` returns every reachable gateway by its ID. `resync` returns once the router's list reflects `admits`.
-    `redial` is that of `FanOut`.
+    `redial` waits for lost tunnels, and returns whether an unanswered call should be repeated.
     """
 
     def __init__(
@@ -216,7 +216,7 @@ class FleetApi:
     async def _update(self, request: web.Request) -> web.Response:
         """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer.
 
-        For a caller with new credentials, it first gets time to refuse them, or the quickest would decide the vote.
+        If the credentials are new, all gateways get time to refuse them. Otherwise the quickest would decide the vote.
         """
         replies, renewing = Replies(request.path), asyncio.create_task(self._pause.keep_renewed())
         is_known = self._pause.knows(request)

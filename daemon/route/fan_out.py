@@ -289,11 +289,10 @@ class FanOut:
                     body += chunk
                     if len(body) > _MAX_REPLY_BYTES:
                         return None
-                if is_no_gateway(response.status, bytes(body)):  # the tunnel's own answer
-                    return None
-                return Reply(
+                reply = Reply(
                     response.status, response.content_type, bytes(body), response.headers.get(PAUSE_HEADER, "")
                 )
+                return None if is_no_gateway(reply.status, reply.body) else reply  # that is the tunnel's own answer
         except (aiohttp.ClientError, OSError):
             return None
 

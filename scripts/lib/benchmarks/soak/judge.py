@@ -60,7 +60,7 @@ def judge(exchange: Exchange) -> str:
     "aborted": it says that it is incomplete. "lost": the client can tell that it failed. Or "hung", or "wrong".
     """
     body, constraint = exchange.body, exchange.constraint
-    weights, is_aborted = [each.weights for each in exchange.tokens], bool(_ABORT.search(body))
+    weights = [each.weights for each in exchange.tokens]
     if not all(constraint.get("min_version", 0) <= each <= constraint.get("max_version", each) for each in weights):
         return "wrong"  # even if the response then failed
     if exchange.status == HUNG:
@@ -71,6 +71,7 @@ def judge(exchange: Exchange) -> str:
         return "aborted"
     if exchange.status != 200 or (exchange.is_streamed and not body.endswith(b"data: [DONE]\n\n")):
         return "lost"
+    is_aborted = bool(_ABORT.search(body))
     if is_aborted and not weights:
         return "aborted"
     labels = _LABEL.findall(body)
