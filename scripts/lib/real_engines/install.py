@@ -22,7 +22,11 @@ import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
+VERSIONS = {
+    "vllm": os.environ.get("PATCHSWARM_VLLM_RELEASE") or "0.36.0",
+    "sglang": os.environ.get("PATCHSWARM_SGLANG_RELEASE") or "1.0.1",
+}
+"""The releases to test: the newest supported ones, unless these variables name others."""
 RECIPES = {"vllm": 3, "sglang": 3}
 """Increase when an engine's installation steps change, so that cached environments are rebuilt."""
 
@@ -72,9 +76,9 @@ def device() -> str:
 def install(engine: str) -> Path:
     """Return the engine's virtual environment, installing it if necessary. Safe to call concurrently."""
     root = _cache()
-    venv = root / engine
+    venv = root / f"{engine}-{VERSIONS[engine]}"
     stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPES[engine]}"
-    with (root / f"{engine}.lock").open("w") as lock:
+    with (root / f"{venv.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if stamp.exists() and stamp.read_text() == wanted and (venv / "bin/python").exists():
             return venv
