@@ -141,6 +141,33 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True):
     regions: tuple[Region, ...]
 
 
+class ReloadCause(msgspec.Struct, frozen=True):
+    """One reason why some checkpoint tensors cannot be patched."""
+
+    cause: str
+    remedy: str
+    """What avoids it, or "" if nothing does."""
+    example: str
+    """The name of one such tensor."""
+    tensors: int
+    size_bytes: int
+    """Their whole size in the checkpoint, also if a rank holds only shards."""
+    reloaded_bytes: int
+    """The size of all tensors that are reloaded when these change."""
+
+
+class LayoutInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """How all ranks and drafts together hold a checkpoint. Sizes are those in the checkpoint."""
+
+    patched_bytes: int
+    total_bytes: int
+    """The size of the tensors that the engine uses."""
+    causes: tuple[ReloadCause, ...] = ()
+    unused: tuple[str, ...] = ()
+    """Name patterns of the tensors that no rank loads."""
+    unused_bytes: int = 0
+
+
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """One worker's reply. Failures are replies, because an exception in a worker can stop the engine."""
 

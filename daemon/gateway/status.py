@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from ..client.fleet import Turn
+from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
 from .update.checks.verification import VerificationInfo
 from .update.follower import Follower
@@ -105,6 +106,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     restarting: bool = False
     """Whether `serve` is starting the engine. Requests then wait as long as they ask to."""
     turn: Turn | None = None
+    layout: LayoutInfo | None = None
+    """What is patched, reloaded and unused. None until a plugin has reported it."""
 
     @property
     def faults(self) -> list[str]:
@@ -157,6 +160,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             note=mover.serving.delay,
             restarting=gate.restarting and not gate.stopping,
             turn=mover.serving.turn(),
+            layout=mover.loader.layout,
         )
 
     @classmethod

@@ -23,6 +23,7 @@ from ...engines.plugin_protocol import (
     Describe,
     Forget,
     Inspect,
+    LayoutInfo,
     Loaded,
     Reply,
     Stage,
@@ -104,6 +105,8 @@ class Loader:
         deltas in that load, or in the next update that has the version's files."""
         self.files_reason = ""
         """Why `plan_without_files` last returned None."""
+        self.layout: LayoutInfo | None = None
+        """How the workers hold the loaded version, if they report that."""
         self._relative_problem = "the engine holds no known version"
         self._ranks = 0
         """How many workers replied when the engine was last loaded or examined."""
