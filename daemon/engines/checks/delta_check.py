@@ -11,7 +11,7 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -21,12 +21,16 @@ from blake3 import blake3
 
 from ..placement.module_state import reachable_tensors
 from ..placement.parameter_patcher import WeightMap
+from ..placement.tensor_search import Key
 from ..placement.tracing import model_tensors, pattern, storage_id
 from ..slices import aside, breathe
 
 _log = logging.getLogger(__name__)
 _CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parents[1].rglob("*.py"))))).hexdigest()
 """A hash of the plugin's source. It is computed at import, because an upgrade replaces the files under an engine."""
+_DISPATCHER: Final = re.compile(r"(prepare_finalize|dispatcher)\.")
+"""Where vLLM and SGLang keep the object that sends tokens to experts, whatever its backend is."""
+_WORKSPACE: Final = re.compile(r"workspace|scratch")
 
 
 class _Findings(msgspec.Struct):
@@ -40,13 +44,32 @@ class _Findings(msgspec.Struct):
     """The derived tensors that existed when a comparison passed."""
 
 
+def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int]) -> set[str]:
+    """Return the modules that a delta left stale, given the fingerprints after it and after a full reload.
+
+    A tensor that the reload drops may be a cache of the weights, which a request fills again. A dispatcher cannot fill
+    one, because a forward pass gives it no weights, so only the tensors that a load puts there count. Kernels write a
+    workspace before they read it.
+    """
+    stale = {
+        key
+        for key, _ in patched.items() ^ reloaded.items()
+        if (key in reloaded or not _DISPATCHER.search(key.attribute)) and not _WORKSPACE.search(key.attribute)
+    }
+    if stale:
+        names = ", ".join(".".join(filter(None, key)) for key in sorted(stale)[:5])
+        _log.warning("patchswarm: a delta left %s different from a full reload", names)
+    return {key.module for key in stale}
+
+
 def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str, str]]:
-    """Return the module and path of each tensor that is not loaded from the checkpoint. Paths omit their digits."""
+    """Return the module and path of each tensor that may be derived from the weights. Paths omit their digits."""
     parameters, found = model_tensors(model), set()
     fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
     for key, tensor in reachable_tensors(model):
         breathe()
-        if tensor.numel() > 1 and storage_id(tensor) not in fed:
+        is_scratch = _DISPATCHER.search(key.attribute) or _WORKSPACE.search(key.attribute)
+        if tensor.numel() > 1 and storage_id(tensor) not in fed and not is_scratch:
             found.add((key.module, re.sub(r"\d+", "", key.attribute)))
     return found
 
@@ -96,7 +119,6 @@ class DeltaCheck:
     def record(self, kinds: Collection[str], differing: Collection[str], derived: set[tuple[str, str]]) -> None:
         """Record a comparison, given the modules that differed and the derived tensors before the delta."""
         if differing:
-            _log.warning("patchswarm: a delta left %s different from a full reload", ", ".join(sorted(differing)[:5]))
             patched = {
                 module
                 for placements in self._weights.direct.values()

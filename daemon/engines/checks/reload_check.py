@@ -95,8 +95,8 @@ class Marks:
         """Return views of the lowest byte of each parameter's first elements."""
         heads = {}
         for name, parameter in model_tensors(self._model).items():
-            if name in names and not parameter.is_meta and 0 < parameter.numel() == extent(parameter):
-                first = parameter.data.as_strided((min(_MARKED_ELEMENTS, parameter.numel()),), (1,))
+            if name in names and not parameter.is_meta and (count := min(_MARKED_ELEMENTS, _first_run(parameter))):
+                first = parameter.data.as_strided((count,), (1,))
                 heads[name] = first.view(torch.uint8)[:: parameter.element_size()]
         return heads
 
@@ -105,6 +105,13 @@ class Marks:
         with torch.inference_mode():
             for head in {head.data_ptr(): head for head in heads}.values():  # aliases are flipped once
                 head.bitwise_xor_(on_device(head.device)[: len(head)])
+
+
+def _first_run(tensor: torch.Tensor) -> int:
+    """Return how many elements at the start of a tensor's memory are its own. ROCm's kernels pad each row."""
+    if extent(tensor) == tensor.numel():
+        return tensor.numel()
+    return max((size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride == 1), default=0)
 
 
 class Origin:

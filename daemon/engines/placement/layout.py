@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import logging
 import re
 from collections import defaultdict
@@ -20,8 +21,10 @@ import torch
 
 from ....protocol.dtypes import TORCH
 from ...client.delta import Delta
-from ..checkpoint import formats_of
+from ..checkpoint import Format, formats_of
+from ..plugin_protocol import ReloadCause
 from ..slices import breathe
+from .causes import Cause, is_narrow, of_post_processing, quantizes
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
@@ -47,6 +50,8 @@ class _Findings:
     unequal: list[str] = dataclasses.field(default_factory=list)
     """Matrices of unquantized modules that differ."""
     rounded: set[str] = dataclasses.field(default_factory=set)
+    unrounded: set[str] = dataclasses.field(default_factory=set)
+    """Modules that the engine requantizes, because their scales are no powers of two."""
 
 
 class Layout:
@@ -93,13 +98,14 @@ class Layout:
         for name in self.trace.sources:
             self._parameters.setdefault(_module(name), []).append(name)
         self._repackings: dict[str, Repacking] = {}
-        self._suspect: set[str] = set()
+        self._found = _Findings()
         self._requantized: set[str] = set()
         """Quantized modules that could not be probed and once differed. A later match may be chance."""
         self._reloaded: tuple[str, ...] = ()
         self._reloads: dict[str, set[str]] = {}
         """For each repacked tensor, all tensors that must be reloaded with it."""
-        self._warned = False
+        self._causes: dict[Cause, set[str]] = {}
+        self._warned = {Cause.STARVED, Cause.STALE}  # the probe and the delta check have their own warnings
         # Plain matrices are rarely repacked, so they are probed only if `calibrate` cannot confirm them.
         self._learn(
             name
@@ -134,12 +140,19 @@ class Layout:
             found = self._compare(checkpoint)
         self.unequal = found.unequal
         self._requantized |= set(filter(self._is_quantized, found.differing - self._repackings.keys()))
-        self._suspect = found.differing | found.ambiguous | self._requantized
-        self.rounded_scales = found.rounded
+        self._found, self.rounded_scales = found, found.rounded
         self._classify()
         breathe()
         self._warn()
         return []
+
+    def repacked_by_cause(self) -> dict[tuple[str, str], set[str]]:
+        """Divide the repacked tensors by their cause and its remedy. The result is empty before `calibrate`."""
+        return {cause.texts(self._repacker): names for cause, names in self._causes.items()}
+
+    def reload_causes(self) -> list[ReloadCause]:
+        """Return why this rank reloads its repacked tensors, the costliest cause first."""
+        return self._summarize(self._causes)
 
     def missing(self) -> str:
         """Return a weight matrix of the model for which the checkpoint has no tensor, or "" if none is known."""
@@ -158,7 +171,9 @@ class Layout:
 
         After `always_reload`, it is not known what depends on what, so all modules with a repacked tensor count.
         """
-        names = self.repacked if self._reloaded else self.repacked.intersection(changed)
+        return self._with_modules(self.repacked if self._reloaded else self.repacked.intersection(changed))
+
+    def _with_modules(self, names: set[str]) -> set[str]:
         groups = {id(group): group for group in map(self._reloads.get, names) if group}
         return names.union(*groups.values())
 
@@ -172,9 +187,10 @@ class Layout:
             if names is not None and all(self.trace.sources[parameter].isdisjoint(names) for parameter in fed)
         }
         moved = {name for name, each in self._repackings.items() if each.moves.keys() == self._as_loaded[name].keys()}
+        moved |= self.starved  # a probe is repeated only after a reload, so that must work without it
         known = {
             self._modules[name]
-            for name in moved | self.starved  # a probe is repeated only after a reload, so that must work without it
+            for name in moved | {name for name in self._reshaped if _has_fnuz(self._modules[name])}
             if self._as_loaded[name].keys() == _own(self._modules[name]).keys()
             and len(self._fed(name)) == len(self._as_loaded[name])
             and self.trace.unfilled.isdisjoint(self._fed(name))
@@ -202,8 +218,8 @@ class Layout:
     def holds(self, checkpoint: Checkpoint, parameters: Collection[str]) -> bool:
         """Return whether parameters hold exactly what loading a checkpoint would put there."""
         unknown = self.trace.derived.union(*map(self._fed, self._reshaped - self._repackings.keys()))
-        return (self._placements.keys() - unknown).issuperset(parameters) and all(
-            torch.equal(*self._read(checkpoint, [each], *each.elements(np.arange(at, min(at + _BATCH, each.size)))))
+        return (self._placements.keys() - unknown).issuperset(parameters) and not any(
+            self._differing(checkpoint, [each], *_offsets(each, np.arange(at, min(at + _BATCH, each.size))))[0]
             for name in parameters
             for each in self._placements[name]
             for at in range(0, each.size, _BATCH)
@@ -214,7 +230,7 @@ class Layout:
 
     def _is_quantized(self, module: str) -> bool:
         loaded = self._as_loaded.get(module) or _own(self._modules[module])
-        return any(each.element_size() == 1 or not each.is_floating_point() for each in loaded.values())
+        return any(is_narrow(each.dtype) for each in loaded.values())
 
     def _learn(self, modules: Iterable[str]) -> bool:
         """Probe each kind of module among these, and rearrange their placements. Return whether any probe worked."""
@@ -275,20 +291,21 @@ class Layout:
                 found.rounded |= exact
                 if rounded and exact != self.trace.sources[parameter]:
                     found.differing.add(module)
-            for group in _alike(placements):
+                    found.unrounded.add(module)
+            for group in _alike(placements, everything=scales):
                 key = group[0].axes, group[0].copies, scales
                 if key not in samples:
                     samples[key] = self._sample(group[0], everything=scales)
                 try:
-                    expected, held = self._read(checkpoint, group, *samples[key], relative=True)
+                    wrong, expected = self._differing(checkpoint, group, *samples[key])
                 except ValueError:
                     found.differing.add(module)
                     continue
                 matrix = len(group[0].axes) > 1
-                for index in (expected != held).any(1).nonzero().flatten().tolist():
+                for tensor in wrong:
                     found.differing.add(module)
                     if matrix and not quantized:
-                        found.unequal.append(group[index].tensor)
+                        found.unequal.append(tensor)
                 constant = (expected == expected.median(1, keepdim=True).values).float().mean(1) > 0.9
                 if matrix and not repacking and constant.any():
                     found.ambiguous.add(module)
@@ -296,48 +313,31 @@ class Layout:
 
     def _sample(self, placement: Placement, *, everything: bool) -> tuple[Indices, Indices]:
         """Return the source and target offsets of sampled elements, relative to the placement's first element."""
-        shape = dataclasses.replace(placement, source_offset=0, target_offset=0)
-        if everything or shape.size <= _SAMPLE:
-            return shape.elements(np.arange(0, shape.size, prod(axis.size for axis in shape.copies)))
-        return shape.elements(self._random.integers(shape.size, size=_SAMPLE))
+        if everything or placement.size <= _SAMPLE:
+            return _offsets(placement, np.arange(0, placement.size, prod(axis.size for axis in placement.copies)))
+        return _offsets(placement, self._random.integers(placement.size, size=_SAMPLE))
 
-    def _read(
-        self,
-        checkpoint: Checkpoint,
-        group: list[Placement],
-        sources: Indices,
-        targets: Indices,
-        *,
-        relative: bool = False,
-    ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the expected and the actual values of placements with equal axes, one row per placement."""
+    def _differing(
+        self, checkpoint: Checkpoint, group: list[Placement], sources: Indices, targets: Indices
+    ) -> tuple[list[str], torch.Tensor]:
+        """Compare placements with equal axes at some offsets. Only one byte for each placement leaves the device.
+
+        Returns the tensors that differ, and the expected values with one row per placement.
+        """
         parameter, field = self.parameter(group[0].parameter), group[0].field
         rows = []
         for each in group:
             source = checkpoint[each.tensor].reshape(-1)
-            values = as_integers(source).index_select(0, torch.from_numpy(sources + relative * each.source_offset))
+            values = as_integers(source).index_select(0, torch.from_numpy(sources + each.source_offset))
             rows.append(encode(values.view(source.dtype), parameter.dtype, field))
-        places = np.add.outer([relative * each.target_offset for each in group], targets)
-        held = read_units(parameter, field, torch.from_numpy(places.ravel())).cpu()
-        return torch.stack(rows), held.view(places.shape)
+        expected, places = torch.stack(rows), np.add.outer([each.target_offset for each in group], targets)
+        held = read_units(parameter, field, torch.from_numpy(places.ravel())).view(places.shape)
+        wrong = (held != expected.to(held.device)).any(1).cpu().tolist()
+        return [each.tensor for each in itertools.compress(group, wrong)], expected
 
     def _classify(self) -> None:
-        """Divide the tensors into `direct` and `repacked`.
-
-        Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
-        """
-        sources, probed = self.trace.sources, self._repackings.keys()
-        unfilled = {_module(name) for name in self.trace.unfilled} - probed
-        whole = self._suspect | unfilled | {_module(name) for name in sources if name.startswith(self._reloaded)}
-        whole |= {name for name in self._parameters if _has_hidden_state(self._modules[name], probed=name in probed)}
-        repacked = self.trace.opaque.union(
-            *(sources[name] for name in sources if name in self.trace.derived or name not in self._placements)
-        )
-        count = -1
-        while len(repacked) != count:
-            count = len(repacked)
-            whole |= {_module(name) for name in sources if not repacked.isdisjoint(sources[name])} - probed
-            repacked.update(*(sources[name] for name in sources if _module(name) in whole))
+        """Divide the tensors into `direct` and `repacked`."""
+        repacked = self._find_causes()
         direct: dict[str, list[Placement]] = {}
         for placements in self._placements.values():
             breathe()
@@ -348,8 +348,75 @@ class Layout:
         if direct != self.direct:
             self.direct = direct
             self.revision += 1
-        self.repacked = repacked | self._untraced(probed)
+        repacked = dict.fromkeys(self._untraced(self._repackings.keys()), Cause.UNTRACED) | repacked
+        self.repacked = set(repacked)
         self._reloads = self._group()
+        self._causes = {}
+        for name, cause in repacked.items():
+            self._causes.setdefault(cause, set()).add(name)
+
+    def _find_causes(self) -> dict[str, Cause]:
+        """Return the tensors that cannot be patched. Of several causes, each gets the one that comes first in a load.
+
+        Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
+        """
+        sources, causes = self.trace.sources, dict.fromkeys(self.trace.opaque, Cause.LOADER)
+        tensors = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
+        unfilled = set(map(_module, self.trace.unfilled))
+
+        def add(names: Iterable[str], cause: Cause) -> None:
+            causes.update({name: cause for name in names if name not in causes})
+
+        def spread() -> None:
+            count = 0
+            while len(causes) != count:
+                count = len(causes)
+                for module, names in tensors.items():
+                    if module not in self._repackings and (known := causes.keys() & names):
+                        add(names, causes[min(known)])
+
+        for name in self.trace.derived:
+            add(sources[name], Cause.LOADER)
+        spread()
+        for module, names in tensors.items():
+            breathe()
+            loaded = {name: self._layout[name] for name in names}
+            add(*self._unplaced(module, loaded, unfilled=module in unfilled))
+            if quantizes(loaded.values(), _own(self._modules[module]).values()):
+                causes.update(dict.fromkeys(causes.keys() & names, Cause.ONLINE))
+        unfed = (each for module in unfilled - tensors.keys() for each in _own(self._modules[module]).values())
+        if quantizes(self._layout.values(), unfed):  # a loader that quantizes cannot be traced to its module
+            lost = self.trace.opaque.difference(*tensors.values())
+            causes.update({name: Cause.ONLINE for name in lost if len(self._layout[name][1]) > 1})
+        spread()
+        add((tensor for name in sources if name.startswith(self._reloaded) for tensor in sources[name]), Cause.STALE)
+        spread()
+        return causes
+
+    def _unplaced(self, module: str, loaded: Mapping[str, Format], *, unfilled: bool) -> tuple[Collection[str], Cause]:
+        """Return those of a module's checkpoint tensors whose places after post-processing are unknown, and why."""
+        found, probed = self._found, module in self._repackings
+        if getattr(getattr(self._modules[module], "cpu_linear", None), "__closure__", None):
+            return loaded, Cause.CONVERTED  # vLLM's CPU kernels keep a packed copy there
+        if module in found.unrounded:
+            return loaded, Cause.ROUNDED
+        default = Cause.KERNEL if probed else Cause.UNPROBED
+        parameters = self._as_loaded.get(module) or _own(self._modules[module])
+        if not (self._is_quantized(module) or any(each.dim() > 2 for each in parameters.values())):
+            default = Cause.CONVERTED  # the engines' options choose kernels only for experts and quantized layers
+        differs = module in found.differing or module in self._requantized
+        if probed and differs:
+            return loaded, of_post_processing(loaded, loaded, default)
+        if probed:
+            lost = set().union(*(self.trace.sources[n] for n in self._fed(module) if n not in self._placements))
+            return lost, of_post_processing(loaded, lost, default) if lost else default
+        if differs or _has_hidden_state(self._modules[module]):
+            cause = of_post_processing(loaded, loaded, default)
+        elif unfilled or module in found.ambiguous:
+            cause = Cause.UNTRACED if unfilled else Cause.CONSTANT
+        else:
+            loaded, cause = {}, default
+        return loaded, Cause.STARVED if module in self.starved else cause
 
     def _untraced(self, probed: Collection[str]) -> set[str]:
         """Return the tensors without a placement that may fill a parameter in an untraced way.
@@ -407,31 +474,39 @@ class Layout:
         own = {prefix + name for name in self._as_loaded.get(module) or held} - shared
         return not (own <= self.trace.sources.keys() and own.isdisjoint(self.trace.unfilled))
 
+    def _size_bytes(self, tensor: str) -> int:
+        dtype, shape = self._layout[tensor]
+        return prod(shape) * dtype.itemsize
+
+    def _summarize(self, causes: Iterable[Cause]) -> list[ReloadCause]:
+        found = [
+            ReloadCause(
+                *cause.texts(self._repacker),
+                example=max(sorted(names := self._causes[cause]), key=self._size_bytes),
+                tensors=len(names),
+                size_bytes=sum(map(self._size_bytes, names)),
+                reloaded_bytes=sum(map(self._size_bytes, self._with_modules(names))),
+            )
+            for cause in causes
+        ]
+        return sorted(found, key=lambda each: (-each.reloaded_bytes, each.cause))
+
     def _warn(self) -> None:
-        if self._warned or self._repacker is None or not self.repacked:
+        """Log each cause once."""
+        new = self._causes.keys() - self._warned
+        if self._repacker is None or not new:
             return
-        self._warned = True
-        sizes = {name: prod(shape) * dtype.itemsize for name, (dtype, shape) in self._layout.items()}
-        total = sum(sizes[name] for name in (*self.direct, *self.repacked)) or 1
-        largest = max(sorted(self.repacked), key=sizes.__getitem__)
-        module = next((_module(name) for name, tensors in self.trace.sources.items() if largest in tensors), "")
-        remedy = f"Start the engine with {self._repacker.flags} to avoid that, if these kernels support the model."
-        if module in self._suspect and self._repackings.get(module, Repacking()).rounded:
-            remedy = f"Publish power-of-two FP8 scales, or start the engine with {self._repacker.rounding_flags}."
-        elif largest in self.trace.opaque or not self.trace.derived.isdisjoint(self._fed(module)):
-            remedy = "The model's own loader computes with them, so no engine flag avoids that."
-        elif prod(self._layout[largest][1]) == 1:
-            remedy = "The engine merges or multiplies such scales. To avoid that, keep them the same in each version."
-        elif module in self._repackings and any(prod(self._layout[name][1]) == 1 for name in self._reloads[largest]):
-            remedy += " If it requantizes a fused layer to one scale, publish block scales (fp8_block=128) instead."
-        _log.warning(
-            "patchswarm: %.2g%% of the weights' bytes cannot be patched, such as %s. "
-            "When they change, their modules are reloaded, which hold %.0f%% of the bytes. %s",
-            100 * sum(map(sizes.__getitem__, self.repacked)) / total,
-            largest,
-            100 * sum(map(sizes.__getitem__, self.to_reload(self.repacked))) / total,
-            remedy,
-        )
+        self._warned |= new
+        total = sum(map(self._size_bytes, (*self.direct, *self.repacked))) or 1
+        for each in self._summarize(new):
+            _log.warning(
+                "patchswarm: %.3g%% of the weights' bytes cannot be patched, such as %s. "
+                "When they change, their modules are reloaded, which hold %.0f%% of the bytes. %s",
+                float(f"{100 * each.size_bytes / total:.2g}"),
+                each.example,
+                100 * each.reloaded_bytes / total,
+                f"{each.cause} {each.remedy}".strip(),
+            )
 
 
 def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hashable:
@@ -440,28 +515,36 @@ def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hash
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())
 
 
-def _alike(placements: list[Placement]) -> Iterable[list[Placement]]:
+def _offsets(placement: Placement, ordinals: Indices) -> tuple[Indices, Indices]:
+    return dataclasses.replace(placement, source_offset=0, target_offset=0).elements(ordinals)
+
+
+def _alike(placements: list[Placement], *, everything: bool) -> Iterable[list[Placement]]:
+    """Yield groups of placements with equal axes, whose samples or whole contents fit in a batch."""
     groups: dict[tuple[str, Field | None, Hashable], list[Placement]] = {}
     for each in placements:
         groups.setdefault((each.parameter, each.field, (each.axes, each.copies)), []).append(each)
-    return groups.values()
+    for group in groups.values():
+        count = max(1, _BATCH // (prod(axis.size for axis in group[0].axes) if everything else _SAMPLE))
+        yield from (group[at : at + count] for at in range(0, len(group), count))
 
 
 def _own(module: torch.nn.Module) -> Checkpoint:
     return dict(module.named_parameters(recurse=False))
 
 
-def _has_hidden_state(module: torch.nn.Module, *, probed: bool) -> bool:
+def _has_fnuz(module: torch.nn.Module) -> bool:
+    return any(each.dtype == torch.float8_e4m3fnuz for each in _own(module).values())
+
+
+def _has_hidden_state(module: torch.nn.Module) -> bool:
     """Return whether the engine may derive values from a module's parameters that calibration cannot see.
 
     Block-scaled FP8 is used as stored, or is repacked in a way that `calibrate` sees. Other schemes merge or
     multiply scales depending on their values, so without probing, one matching version proves nothing about the next.
     """
-    if getattr(getattr(module, "cpu_linear", None), "__closure__", None):
-        return True  # vLLM's CPU kernels keep a packed copy there
     method = getattr(module, "quant_method", None)
-    plain = method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False)
-    return not (plain or probed)
+    return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
 
 
 def powers_of_two(values: torch.Tensor) -> torch.Tensor:

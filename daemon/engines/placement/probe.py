@@ -9,6 +9,7 @@ The values are powers of two, and FP8 blocks keep a large element, so that requa
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import gc
 import logging
@@ -24,7 +25,7 @@ import torch
 from ..slices import breathe
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
-from .repacker import Repacker, discard, like, process_copy
+from .repacker import Repacker, copy_module, discard, like, process_copy
 from .tensor_search import Key
 from .tracing import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
 
@@ -78,9 +79,9 @@ class _Change(NamedTuple):
 _Snapshot = dict[Key, list[torch.Tensor]]
 
 
-def storages(model: torch.nn.Module) -> set[int]:
-    """Return the storages that a model holds, which probing must leave alone."""
-    return set(map(storage_id, held_tensors(model, _LIVE_DEPTH).values()))
+def storages(model: torch.nn.Module, depth: int = _LIVE_DEPTH) -> dict[int, torch.UntypedStorage]:
+    """Return the storages that a model holds, which probing must leave alone. Holding one keeps its ID unique."""
+    return {storage_id(each): each.untyped_storage() for each in held_tensors(model, depth).values()}
 
 
 def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> Repacking | None:
@@ -89,7 +90,8 @@ def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) ->
     If the copy does not fit, which says nothing about the module, this also sets `repacker.starved`.
     """
     try:
-        return _Probe(repacker, module, live).run()
+        with contextlib.closing(_Probe(repacker, module, live)) as probe:
+            return probe.run()
     except Exception as error:  # whatever the engine raises, the module can still be reloaded
         cause = f"{type(error).__name__}: {error}"
         if not _NO_MEMORY.search(f"{cause} {error.__cause__!r}"):
@@ -121,6 +123,12 @@ class _Probe:
         self._ignored: set[Key] = set()
         self._targets: set[Key] = set()
         """The output tensors that the live module holds in the same format, so that they can be patched."""
+        self._shared = storages(module, _HELPER_DEPTH)
+        self._template = copy_module(module, self._loaded)
+        """Every pass starts from this copy, because requests change the module's scratch state in between."""
+
+    def close(self) -> None:
+        discard(self._template, {})
 
     def run(self) -> Repacking:
         constant = self._snapshot({})
@@ -209,6 +217,8 @@ class _Probe:
             values = torch.from_numpy(noise).view(dtype)
             if dtype.is_floating_point:
                 as_integers(values)[values.float().isnan()] = 1
+                if signed:
+                    as_integers(values)[0] = 0x80  # a conversion may treat only -0 differently
             return _Values(indices, values)
         exponents = self._random.uniform(-12, 3, indices.size)
         signs = self._random.choice([-1, 1], indices.size) if signed else 1
@@ -242,9 +252,10 @@ class _Probe:
     def _pass(self, inputs: Mapping[str, _Values]) -> Iterator[tuple[Key, torch.Tensor]]:
         """Post-process a scratch module, and yield the tensors that it holds, without aliases."""
         breathe()  # no scratch memory is held here
+        live = {*self._live, *self._shared, *storages(self._module, _HELPER_DEPTH)}
         loaded = self._parameters(inputs)
         try:
-            scratch = process_copy(self._repacker, self._module, loaded, self._live)
+            scratch = process_copy(self._repacker, self._template, loaded, live)
         except (AssertionError, ValueError) as error:  # engines check some scales, and so compute with them
             raise IrregularError(error) from error
         try:
@@ -261,7 +272,7 @@ class _Probe:
                 tensor = results.pop(key)
                 span = range(tensor.data_ptr(), tensor.data_ptr() + extent(tensor) * tensor.element_size())
                 alias = any(span[0] in each and span[-1] in each for each in spans)
-                if not (alias or key in self._ignored or storage_id(tensor) in self._live):
+                if not (alias or key in self._ignored or storage_id(tensor) in live):
                     spans.append(span)
                     yield key, tensor
             yield Key("", "numbers"), torch.tensor([0, *_numbers(scratch)], dtype=torch.float64, device="cpu")
@@ -328,8 +339,11 @@ class _Markers:
     def _fields(self, target: torch.dtype) -> list[Field]:
         if self._lanes > 1:
             return [Field(self._dtype, 0, 4)]
+        fnuz = Field(self._dtype, 0, 8 * self._dtype.itemsize, fnuz=True)
+        if (self._dtype, target) == (torch.float8_e4m3fn, torch.float8_e4m3fnuz):
+            return [fnuz]
         kept = [target, self._dtype] if _is_wide(target) else [self._dtype]
-        return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT]
+        return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT, fnuz]
 
     def _moves(
         self, attribute: str, dtype: torch.dtype, field: Field, targets: Indices, numbers: Indices

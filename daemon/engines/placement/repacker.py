@@ -57,7 +57,7 @@ class Repacker(ABC):
         """Return the context for a reload that gives the `idle` modules no tensors.
 
         The `known` modules keep their parameters' names, and a load only fills these and moves their elements. Where a
-        probe ran out of memory, the moving is assumed.
+        probe ran out of memory, the moving is assumed. Modules in FNUZ count too, as no loader can write that format.
         """
         return contextlib.nullcontext()
 
@@ -77,7 +77,7 @@ def process_copy(
     `live` are the storages of the real model. Raises RuntimeError instead of writing to one, and for a collective
     operation: the other ranks may be generating.
     """
-    scratch = _copy(module, parameters)
+    scratch = copy_module(module, parameters)
     try:
         # Compiling for the scratch tensors would stop generation for seconds.
         with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live), _quiet():
@@ -106,7 +106,7 @@ def _quiet() -> Iterator[None]:
         logging.disable(level)
 
 
-def _copy(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> torch.nn.Module:
+def copy_module(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> torch.nn.Module:
     """Copy a module and its helper objects, because post-processing changes both. Other layers are shared."""
     own = dict(module.named_parameters(recurse=False, remove_duplicate=False))
     copies: dict[int, Any] = {id(own[name]): parameters[name] for name in own.keys() & parameters.keys()}

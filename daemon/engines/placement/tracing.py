@@ -49,6 +49,24 @@ class Field(NamedTuple):
     shift: int
     bits: int
     """4, 8, 16 or 32."""
+    fnuz: bool = False
+    """Whether the values are adapted to the FP8 format of AMD's MI300. Such a field cannot be read back.
+
+    In that format, the same bits mean half as much and those of -0 mean NaN. So weights lose the sign of their zeros,
+    and scales are doubled.
+    """
+
+    def cast(self, values: torch.Tensor) -> torch.Tensor:
+        """Return the elements, in `dtype`, from which the field takes its bits."""
+        values = values.to(self.dtype)
+        if not self.fnuz:
+            return values
+        if self.dtype == torch.float8_e4m3fn:
+            bits = as_integers(values)
+            return (bits * (bits != 0x80)).view(self.dtype)
+        if self.dtype.itemsize == 1:  # a bare exponent, in which 255 is NaN
+            return (as_integers(values).clamp(max=253) + 1).view(self.dtype)
+        return values * 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +127,7 @@ def encode(values: torch.Tensor, dtype: torch.dtype, field: Field | None) -> tor
     """Return one integer per value: its bits in `dtype`, or else its field. A nibble takes a byte."""
     if field is None:
         return as_integers(values.to(dtype))
-    shifted = as_integers(values.to(field.dtype)) >> field.shift
+    shifted = as_integers(field.cast(values)) >> field.shift
     return (shifted & 15 if field.bits == 4 else shifted).to(INTEGERS[max(1, field.bits // 8)])
 
 

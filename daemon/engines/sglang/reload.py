@@ -71,8 +71,8 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
     """Apply two corrections to the reload inside the block.
 
     SGLang post-processes every module after a partial reload, which interleaves rows a second time. The `idle` modules,
-    which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, so the `known`
-    modules get their first formats back until they are processed again.
+    which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, or into what it
+    has converted to FNUZ, so the `known` modules get their first formats back until they are processed again.
     """
     from sglang.srt.model_loader import loader
 
@@ -109,13 +109,15 @@ def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     old = {}
     for name, first in vars(module)[_RECORD].items():
         parameter = getattr(module, name)
-        if tensor_format(parameter) != tensor_format(first):
+        # Post-processing may also put a bare parameter of the same format in its place, which has no weight loader.
+        if tensor_format(parameter) != tensor_format(first) or not vars(first).keys() <= vars(parameter).keys():
             old[name] = data = parameter.data
             if extent(data) == data.numel() and data.nbytes >= first.nbytes:  # copies of all layers would not fit
                 memory = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
                 parameter.data = memory[: first.nbytes].view(first.dtype).view(first.shape)
             else:
                 parameter.data = torch.empty_like(first.data, device=data.device)
+            parameter.__class__ = type(first)
             vars(parameter).clear()
             vars(parameter).update(vars(first))
     return old

@@ -1,0 +1,82 @@
+"""Name the causes for which a tensor is reloaded instead of patched, and the remedy that applies to each."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Collection, Iterable, Mapping
+from math import prod
+from typing import Final
+
+import torch
+
+from ..checkpoint import Format
+from .repacker import Repacker
+
+_GLOBAL_SCALE: Final = re.compile(r"(scale_2|global_scale|input_scale)$")
+"""A checkpoint with fused experts stores these per-tensor scales as vectors."""
+_OTHER_KERNELS: Final = "Start the engine with {0.flags}, if these kernels support the model."
+
+
+class Cause(enum.Enum):
+    """A description and a remedy, whose fields name the options of a `Repacker`."""
+
+    ONLINE = (
+        "The engine quantizes these weights while it loads them.",
+        "Publish the quantized weights, such as with fp8_block=128, and start the engine on those.",
+    )
+    LOADER = "The model's loader computes with these tensors, or derives others from them.", ""
+    UNTRACED = "The model's loader fills some parameters in a way that the plugin cannot trace.", ""
+    STARVED = (
+        "The device had too little free memory to probe how the engine repacks these tensors.",
+        "If the next reload does not end this, lower {0.memory_flag}.",
+    )
+    ROUNDED = (
+        "The engine requantizes these FP8 layers to power-of-two scales.",
+        "Publish power-of-two FP8 scales (fp8_power_of_two=True), or start the engine with {0.rounding_flags}.",
+    )
+    FUSED_SCALES = (
+        "The engine requantizes a fused FP8 layer to the largest of its per-tensor scales.",
+        "Publish block scales (fp8_block=128).",
+    )
+    MERGED_SCALES = (
+        "The engine merges or multiplies these per-tensor scales.",
+        "To avoid reloads, keep them the same in each version.",
+    )
+    KERNEL = "The kernel transforms these values, keeps sums of them, or orders them irregularly.", _OTHER_KERNELS
+    UNPROBED = "The kernel's set-up cannot run on a copy of its module, so its layout is unknown.", _OTHER_KERNELS
+    CONVERTED = "The engine converts these tensors after loading, in a way that the plugin cannot follow.", ""
+    CONSTANT = "These matrices were nearly constant at the last full load, so their order could not be confirmed.", ""
+    STALE = "The delta check found a tensor near these weights that only a reload brings up to date.", ""
+
+    def texts(self, repacker: Repacker | None) -> tuple[str, str]:
+        """Return the description, and the remedy for this engine or "". Both are the same on every rank."""
+        description, remedy = self.value
+        return description, remedy.format(repacker) if repacker else ""
+
+
+def is_narrow(dtype: torch.dtype) -> bool:
+    """Return whether a dtype is one that holds quantized weights."""
+    return dtype.itemsize == 1 or not dtype.is_floating_point
+
+
+def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
+    """Return whether the engine holds a quantized matrix although it has loaded none."""
+    return any(each.dim() > 1 and is_narrow(each.dtype) for each in held) and not any(
+        len(shape) > 1 and is_narrow(dtype) for dtype, shape in loaded
+    )
+
+
+def of_post_processing(loaded: Mapping[str, Format], affected: Collection[str], default: Cause) -> Cause:
+    """Return why post-processing leaves the `affected` ones among a module's checkpoint tensors without a place."""
+    scalars = {
+        name
+        for name, (_, shape) in loaded.items()
+        if "scale" in name and (prod(shape) == 1 or _GLOBAL_SCALE.search(name))
+    }
+    if scalars.issuperset(affected):
+        return Cause.MERGED_SCALES
+    weights = {loaded[name][0] for name in affected if "scale" not in name}
+    if torch.float8_e4m3fn in weights and sum(name.endswith("weight_scale") for name in scalars) > 1:
+        return Cause.FUSED_SCALES
+    return default
