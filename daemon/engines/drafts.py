@@ -18,7 +18,7 @@ import torch
 
 from .checkpoint import MappedCheckpoint
 from .placement.tracing import model_tensors, storage_id, trace
-from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply
+from .plugin_protocol import Command, Commit, Continue, Describe, Holdings, Inspect, Loaded, Reload, Reply
 from .slices import SLICE_S, Job
 from .tensor_names import model_folder
 from .worker import Worker, failure
@@ -119,7 +119,10 @@ class Drafts:
                     return None
                 if path := getattr(command, "path", ""):
                     command = msgspec.structs.replace(command, path=str(Path(path) / draft.folder))
-                return draft.worker.handle(msgspec.json.encode(command).decode())
+                reply = draft.worker.handle(msgspec.json.encode(command).decode())
+                folder = "".join(f"{part}/" for part in draft.folder.parts)
+                holdings = tuple(Holdings(each.packed, draft=True, folder=folder) for each in reply.holdings)
+                return msgspec.structs.replace(reply, holdings=holdings)
         except Exception as error:  # the engine must survive whatever a loader raises
             if isinstance(command, Reload | Loaded | Commit):  # the target goes on without it
                 draft.worker.forget()
@@ -167,6 +170,14 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         or next((f"draft model: {each.relative_problem}" for each in drafts if each.relative_problem), ""),
         needs_files=target.needs_files
         or next((f"draft model: {each.needs_files}" for each in drafts if each.needs_files), ""),
+        holdings=target.holdings and tuple(held for each in every for held in each.holdings),
+        calibrated=any(each.calibrated for each in every),
+        checksums=target.checksums
+        | {
+            f"draft{number or ''}.{name}": checksum
+            for number, each in enumerate(drafts)
+            for name, checksum in each.checksums.items()
+        },
         buckets=(*target.buckets, *buckets),
         stale=(*target.stale, *(f"draft.{name}" for each in drafts for name in each.stale)),
     )

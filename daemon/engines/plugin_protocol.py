@@ -12,8 +12,13 @@ DIFFERS: Final = "differs from the checkpoint after the delta"
 """The text in a worker's error when the engine and the version's files disagree. Either may be damaged."""
 
 
-class Describe(msgspec.Struct, frozen=True, tag=True):
+class Describe(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     """Report which version the worker holds."""
+
+    holdings: bool = False
+    """Add the `holdings` that the last calibration found."""
+    checksums: bool = False
+    """Add the `checksums`, which takes a pass over the model."""
 
 
 class Inspect(msgspec.Struct, frozen=True, tag=True):
@@ -168,6 +173,16 @@ class LayoutInfo(msgspec.Struct, frozen=True, kw_only=True):
     unused_bytes: int = 0
 
 
+class Holdings(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one model on one rank holds of a checkpoint."""
+
+    packed: str
+    """The result of `coverage.pack`."""
+    draft: bool = False
+    folder: str = ""
+    """A draft's subfolder of the version, with a final slash."""
+
+
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """One worker's reply. Failures are replies, because an exception in a worker can stop the engine."""
 
@@ -209,3 +224,9 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """This `Stage` has read a slice of old values. The work goes on only as fast as the command is repeated."""
     needs_files: str = ""
     """Why this relative delta cannot be committed. An `error` would hide a mismatch that the ranks' sums show."""
+    holdings: tuple[Holdings, ...] = ()
+    """Of the target and its drafts, after `Inspect` or on request. An older plugin sends none."""
+    calibrated: bool = False
+    """This command has calibrated the model, so its holdings may have changed."""
+    checksums: dict[str, str] = {}
+    """A checksum in hexadecimal of each tensor that the modules hold."""

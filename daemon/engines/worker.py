@@ -24,8 +24,9 @@ from ..client.schemas import TensorSums
 from ..errors import DaemonError
 from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
+from .checks import holdings
 from .checks.comparison import Comparison
-from .checks.delta_check import DeltaCheck, derived_tensors
+from .checks.delta_check import DeltaCheck, derived_tensors, stale_modules
 from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
@@ -42,6 +43,7 @@ from .plugin_protocol import (
     Continue,
     Describe,
     Forget,
+    Holdings,
     Inspect,
     Loaded,
     Reload,
@@ -110,6 +112,10 @@ class Worker(ABC):
         self._map: WeightMap | None = None
         self._check: DeltaCheck | None = None
         self._inspected: WeightMap | None = None
+        self._traced: tuple[Holdings, ...] = ()
+        """What the model would hold of the inspected checkpoint."""
+        self._holdings: tuple[Holdings, ...] = ()
+        """What it held at its last calibration, with the causes of reloads."""
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
@@ -236,6 +242,11 @@ class Worker(ABC):
         if self._staging is not None and self._staging[0] != command and _found_wrong(self._staging[1]):
             self.forget()  # the gateway may not have heard of it, if another rank has failed meanwhile
         match command:
+            case Describe(checksums=True) if not self.asleep:
+                found = fingerprints(self.model, self.kv_addresses)
+                return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in found})
+            case Describe(holdings=True):
+                return msgspec.structs.replace(self._describe(), holdings=self._holdings)
             case Describe():
                 pass
             case Continue():
@@ -299,13 +310,15 @@ class Worker(ABC):
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
+            self._traced = self._traced or (holdings.report(weights, {}),)
         complete = not (weights.trace.unfilled or weights.trace.opaque)
-        return Reply(complete=complete, missing=weights.missing(), starved=bool(weights.starved))
+        return Reply(complete=complete, missing=weights.missing(), starved=bool(weights.starved), holdings=self._traced)
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
             weights = WeightMap(self.model, checkpoint, self.repacker)
             self._warm, self._inspected = derived_tensors(self.model, weights), weights
+            self._traced = ()
         found = self._inspected.trace
         if checkpoint and not (found.placements or found.opaque):
             raise UpdateRefusedError(f"the model loads none of these tensors, such as {next(iter(checkpoint))!r}")
@@ -359,14 +372,19 @@ class Worker(ABC):
                     weights.always_reload(())
                     self._check = DeltaCheck(self.model, weights, self.identity, self._warm)
                     self._reprobed = False
+                causes, in_parts = weights.repacked_by_cause(), self.reloads_parts()
                 with aside():
                     weights.compile()
+                    if causes or weights is not self._inspected or not self._traced:
+                        self._holdings = (holdings.report(weights, causes, reloads_parts=in_parts),)
+                    else:
+                        self._holdings = self._traced
                     relative = _prepare_relative(weights, checkpoint) if keep else _UNPREPARED
             except BaseException:
                 self._manifest = ""
                 raise
             self._manifest, self._calibrated, self._relative = manifest, True, relative
-            return self._describe()
+            return msgspec.structs.replace(self._describe(), calibrated=True)
 
         self._calibrated = False
         reply = self._start(work, sliced=sliced and _looks_loaded(weights, checkpoint))
@@ -507,7 +525,7 @@ class Worker(ABC):
         finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
             with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                 self.reload(path, None)
-        differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model, self.kv_addresses).items()}
+        differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses))
         record = partial(self._check.record, staged.uncompared, differing, derived)
         self._probe_again(self._map)
         return calibrate(self.open(path), command.manifest, record)

@@ -299,10 +299,17 @@ async def _leader(
     def status() -> Status:
         return Status.of(config.engine, config.engine_url, config.quiesce, gate, updater, config.staleness)
 
-    async def verify(_request: web.Request) -> web.StreamResponse:
-        version, replies = await updater.verifier.verify(config.stream)
-        ranks = [{"checked": r.checked, "unchecked": r.repacked, "mismatched": r.mismatched} for r in replies]
-        return web.json_response({"version": version, "match": not any(r.mismatched for r in replies), "ranks": ranks})
+    async def verify(request: web.Request) -> web.StreamResponse:
+        checksums = request.query.get("checksums") == "true"
+        version, replies = await updater.verifier.verify(config.stream, checksums=checksums)
+        ranks = [
+            {"checked": r.checked, "unchecked": r.repacked, "mismatched": r.mismatched}
+            | ({"checksums": r.checksums} if r.checksums else {})
+            for r in replies
+        ]
+        layout, match = updater.loader.layout, not any(r.mismatched for r in replies)
+        unused = {"unused": layout and layout.unused, "unused_bytes": layout and layout.unused_bytes}
+        return web.json_response({"version": version, "match": match, "ranks": ranks, **unused})
 
     async def finished() -> None:
         with contextlib.suppress(EngineError):

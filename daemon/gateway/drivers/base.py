@@ -28,7 +28,8 @@ from .routes import Routes
 CONTROL_S: Final = 30.0
 """Longest wait for a call that the engine's HTTP server answers without its workers."""
 PROBE_S: Final = 5.0
-MAX_ANSWER_BYTES: Final = 4 * 1024 * 1024
+MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
+"""The checksums of 64 ranks with 3,000 tensors each take half of this."""
 MAX_SAID: Final = 300
 MAX_SALT: Final = 128
 """The longest `cache_salt` that vLLM accepts."""
@@ -410,7 +411,7 @@ class HttpEngine:
             async with self._session.request(
                 method, self._url + path, data=data, headers=headers, timeout=aiohttp.ClientTimeout()
             ) as response:
-                answer = await response.content.read(MAX_ANSWER_BYTES)
+                answer = bytearray(await response.content.read(MAX_ANSWER_BYTES))
                 while chunk := await response.content.read(MAX_ANSWER_BYTES):
                     answer += chunk
                     if len(answer) > MAX_ANSWER_BYTES:

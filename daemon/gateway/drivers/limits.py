@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from ...engines.plugin_protocol import Command, Commit, Inspect, Loaded, Reload, Verify
+from ...engines.plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Verify
 
 STALL_S: Final = 25.0
 LOAD_S: Final = 600.0
@@ -39,7 +39,7 @@ class Work(Enum):
 def work_of(command: Command, *, sliced: bool) -> Work:
     """Classify a command for a plugin that works in slices, or for an older one."""
     match command:
-        case Reload() | Loaded() | Verify() | Commit(reload=True) | Commit(check=True):
+        case Reload() | Loaded() | Verify() | Commit(reload=True) | Commit(check=True) | Describe(checksums=True):
             return Work.LOAD
         case Inspect() if not (sliced and command.sliced):
             return Work.LOAD

@@ -8,13 +8,14 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
 from ...client.discovery import find_daemon
-from ...engines import proof, tensor_names
+from ...engines import coverage, proof, tensor_names
 from ...engines.plugin_protocol import (
     Commit,
     Compare,
@@ -50,6 +51,12 @@ class VersionRefusedError(EngineError):
     """The engine cannot serve a version correctly. It keeps its current weights."""
 
     remedy = "publish tensors with the names and shapes of the checkpoint that the engine started with"
+
+
+class PartlyLoadedError(VersionRefusedError):
+    """The engine's loader leaves weights that the model needs on no rank. No reload changes that."""
+
+    remedy = "check that config.json fits the tensors, or use other parallelism options or another engine release"
 
 
 class WeightsDifferError(EngineError):
@@ -107,6 +114,7 @@ class Loader:
         """Why `plan_without_files` last returned None."""
         self.layout: LayoutInfo | None = None
         """How the workers hold the loaded version, if they report that."""
+        self._combine = lru_cache(2)(coverage.combine)
         self._relative_problem = "the engine holds no known version"
         self._ranks = 0
         """How many workers replied when the engine was last loaded or examined."""
@@ -125,7 +133,9 @@ class Loader:
         await self._probe()
         if self._no_plugin:
             return None
-        return all(reply.manifest == manifest for reply in self._note(await self._engine.call_plugin(Describe())))
+        replies = self._note(await self._engine.call_plugin(Describe()))
+        # An older gateway may have served a partly loaded model.
+        return all(reply.manifest == manifest for reply in replies) and await self._read_layout()
 
     async def adopt(self, load: Load) -> None:
         """Check and label an engine that has just started on the files of `load`, in place of loading them again.
@@ -144,7 +154,7 @@ class Loader:
                     pause.push_async_callback(self._engine.resume)
                     await self._engine.pause(idle=False)
                 replies = await self._engine.call_plugin(loaded)
-            self._note(await self._finish(replies))
+            await self._note_load(await self._finish(replies))
         await self._label(load)
 
     @property
@@ -168,6 +178,28 @@ class Loader:
                 (each.relative_problem or too_old for each in replies if not each.relative), ""
             )
         return replies
+
+    async def _note_load(self, replies: list[Reply]) -> None:
+        """Record the replies to a load or a commit, and the layout once a calibration has ended on all ranks."""
+        self.calibrating = any(reply.pending for reply in self._note(replies))
+        if not self.calibrating and any(reply.calibrated for reply in replies):
+            await self._read_layout()
+
+    async def _read_layout(self) -> bool:
+        """Ask the workers for `layout`. Return False if they hold only a part of the model."""
+        found = await self._coverage(await self._engine.call_plugin(Describe(holdings=True)), self._settings)
+        self.layout = found.layout if found else None
+        return not (found and found.gap)
+
+    async def _coverage(self, replies: list[Reply], settings: model_config.Settings) -> coverage.Coverage | None:
+        """Combine the workers' holdings. Returns None if one has an older plugin, because that may hold anything."""
+        if not (replies and all(reply.holdings for reply in replies)):
+            return None
+        reports = tuple(each for reply in replies for each in reply.holdings)
+        try:
+            return await asyncio.to_thread(self._combine, reports, model_config.layer_count(settings))
+        except ValueError as error:
+            raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
 
     async def plan(
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
@@ -239,7 +271,7 @@ class Loader:
     async def apply_delta(self, load: Load, plan: Plan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
-        self.calibrating = any(reply.pending for reply in self._note(replies))
+        await self._note_load(replies)
         self.took_values = not plan.relative
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
         await self._label(load)
@@ -257,13 +289,13 @@ class Loader:
         await self._engine.confirm(load)
         if not (load.adapter or self._no_plugin):
             loaded = Loaded(load.path, load.applied.manifest, self._sliced, keep=self.on_demand)
-            replies = self._note(await self._engine.call_plugin(loaded))
-            self.calibrating, self._sliced = any(reply.pending for reply in replies), True
+            await self._note_load(await self._engine.call_plugin(loaded))
+            self._sliced = True
 
     async def calibrate(self) -> None:
         """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
         self.calibrating = self._sliced = False
-        self._note(await self._finish([Reply(pending=True)]))
+        await self._note_load(await self._finish([Reply(pending=True)]))
         self._sliced = True
 
     async def _finish(self, replies: list[Reply]) -> list[Reply]:
@@ -277,6 +309,13 @@ class Loader:
         if self._no_plugin:
             raise EngineAnswerError(self._no_plugin)
         return await self._engine.call_plugin(Verify(path))
+
+    async def checksums(self) -> list[dict[str, str]]:
+        """Return a checksum of every tensor that each worker's modules hold. Generation stops meanwhile."""
+        found = [reply.checksums for reply in await self._engine.call_plugin(Describe(checksums=True))]
+        if not all(found):
+            raise EngineAnswerError("the engine's plugin is too old to report checksums")
+        return found
 
     async def compare(self, path: str, name: str) -> list[Reply]:
         """Do the next slice of `verify`, in the pass with this name."""
@@ -320,7 +359,7 @@ class Loader:
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""
         self._no_plugin = await self._engine.probe_plugin()
-        self._base = {}
+        self._base, self.layout = {}, None
         if not ((await self._engine.running()).label or "").isdecimal():
             self._loaded, self._dtypes, self._settings = {}, {}, {}
         if model := await self._engine.base_model():
@@ -392,6 +431,9 @@ class Loader:
         complete = bool(replies) and all(reply.complete for reply in replies)
         if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
             raise VersionRefusedError(f"{refused}: {problem}")
+        settings = self._settings or await asyncio.to_thread(model_config.read_settings, Path(load.path))
+        if (found := await self._coverage(replies, settings)) and found.gap:
+            raise PartlyLoadedError(f"{refused}: the engine loads only a part of the model: {found.gap}")
         if reloads and self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
             raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
         self._loaded, self._dtypes = shapes, self._dtypes or dtypes

@@ -59,6 +59,12 @@ def read_settings(folder: Path, engine: Settings | None = None) -> Settings:
     return found if tied is None else found | {_TIED: bool(tied) and not has_own_head(folder)}
 
 
+def layer_count(settings: Settings) -> int | None:
+    """Return how many layers the language model has without its MTP layers, if the config says so."""
+    count = settings.get("text_config.num_hidden_layers")
+    return count if isinstance(count, int) else None
+
+
 def find_change(version: Settings, engine: Settings) -> str | None:
     """Describe the first setting in which a version differs from the engine, or return None."""
     for key, value in version.items():

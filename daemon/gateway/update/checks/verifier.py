@@ -114,9 +114,10 @@ class Verifier:
             except _FAILURES as error:
                 self.schedule.postpone(error.args[0])
 
-    async def verify(self, stream: str) -> tuple[int, list[Reply]]:
+    async def verify(self, stream: str, *, checksums: bool = False) -> tuple[int, list[Reply]]:
         """Run a whole pass now, while updates wait. Return the version and each worker's result.
 
+        With `checksums`, the results of a pass that matched have those too.
         Raises EngineUnavailableError if the parameters cannot be compared.
         """
         follower = next((each for each in self._serving.followers if each.target.stream == stream), None)
@@ -127,6 +128,9 @@ class Verifier:
                 if applied := self._gate.applied(stream):
                     await follower.await_commit(applied, HOLD_WAIT_S)
                 number, replies = await self._whole_pass(follower)
+                if checksums and not any(reply.mismatched for reply in replies):
+                    ranks = zip(replies, await self._loader.checksums(), strict=True)
+                    replies = [msgspec.structs.replace(reply, checksums=found) for reply, found in ranks]
             except _FAILURES as error:
                 self.schedule.abandon()
                 raise EngineUnavailableError(f"cannot verify: {error}") from None

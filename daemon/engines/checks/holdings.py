@@ -1,0 +1,46 @@
+"""Report which parts of a checkpoint one rank's model holds, for `coverage.combine`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from math import prod
+
+from ..checkpoint import Format
+from ..coverage import Holding, Part, pack
+from ..placement.parameter_patcher import WeightMap
+from ..placement.table import merged
+from ..placement.tracing import Axis
+from ..plugin_protocol import Holdings
+
+Causes = Mapping[tuple[str, str], set[str]]
+"""The tensors that cannot be patched, by cause and remedy."""
+
+
+def report(weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) -> Holdings:
+    """Return the rank's report without touching the model. Unless it `reloads_parts`, any cause reloads everything."""
+    trace, formats = weights.trace, weights.source_formats
+
+    @cache
+    def part(offset: int, axes: tuple[Axis, ...]) -> Part:
+        runs = merged([axis._replace(target_stride=axis.source_stride) for axis in axes])
+        return offset, tuple((axis.source_stride, axis.size) for axis in runs)
+
+    parts: dict[str, set[Part]] = {}
+    for each in trace.placements:
+        parts.setdefault(each.tensor, set()).add(part(each.source_offset, each.axes))
+    traced = set[str]().union(*trace.sources.values())
+    groups = [(cause, names, weights.to_reload(names) if reloads_parts else formats) for cause, names in causes.items()]
+
+    def holding(name: str, kind: Format) -> Holding:
+        return Holding(
+            shape=kind[1],
+            size_bytes=prod(kind[1]) * kind[0].itemsize,
+            parts=tuple(sorted(parts.get(name, ()))),
+            traced=name in traced,
+            opaque=name in trace.opaque,
+            causes=tuple(cause for cause, names, _ in groups if name in names),
+            reloaded_by=tuple(cause for cause, _, reloaded in groups if name in reloaded),
+        )
+
+    return Holdings(pack(((name, holding(name, kind)) for name, kind in formats.items()), weights.missing()))
