@@ -9,12 +9,20 @@ from collections.abc import Callable
 from typing import Final
 
 _MOVES: Final = "moves experts while the engine runs, so an update could write them to the wrong slots"
+FORBIDDEN: Final = "the engine cannot be updated as it was started"
+"""The text in a worker's error when a restart with the same options and release would be refused again."""
+_REJECTS: Final = "makes SGLang reject every update"
 REFUSED: Final = {
     # vLLM's loader follows the initial expert map. SGLang's follows the current one for some checkpoint layouts only.
     "enable-elastic-ep": _MOVES,
     "elastic-ep-backend": _MOVES,
     "enable-eplb": _MOVES,
     "kt-weight-path": "loads experts from another folder, which no update reaches",
+    # The plugin asks SGLang about the options whose effect depends on the model or the GPU.
+    "enable-amd-monokernel": _REJECTS,
+    "enable-nvidia-megakernel": _REJECTS,
+    "enable-paged-experts": _REJECTS,
+    "weight-cache-mode": _REJECTS,
 }
 """Why each option is refused. An option that requires another comes before it, so that errors name the cause."""
 
@@ -22,6 +30,6 @@ REFUSED: Final = {
 def refusal(setting: Callable[[str], object]) -> str:
     """Return why an engine cannot be updated, or "". `setting` gives a value by its name, such as `enable_eplb`."""
     for option, effect in REFUSED.items():
-        if setting(option.replace("-", "_")):
+        if (value := setting(option.replace("-", "_"))) and value != "off":
             return f"the engine was started with --{option}, which {effect}"
     return ""

@@ -8,8 +8,6 @@ the loader's exceptions into failed requests. docs/engines.md has the whole sequ
 from __future__ import annotations
 
 import base64
-import contextlib
-import importlib
 import pickle
 from collections.abc import Iterable
 from typing import Any, Final
@@ -19,6 +17,7 @@ import torch
 
 from ..errors import BadInputError
 from .in_place import Move, move_in_place
+from .sglang.releases import tensor_parallel_place
 
 LOADER: Final = f"{__name__}.load"
 """The value for `load_format` and for --custom-weight-loader."""
@@ -57,19 +56,5 @@ def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor
         raise BadInputError(
             f"the loader received an invalid request: {error}", remedy="use sglang_loader.request"
         ) from None
-    rank, world = _place()
+    rank, world = tensor_parallel_place()
     move_in_place(model, move, rank=rank, world=world)
-
-
-def _place() -> tuple[int, int]:
-    """Return this worker's tensor parallel rank and world size, or (0, 1) outside SGLang.
-
-    If a sharded worker got (0, 1) by mistake, its update would be refused, because no shape would fit.
-    """
-    with contextlib.suppress(ImportError, AttributeError):
-        context = importlib.import_module("sglang.srt.runtime_context").get_parallel()
-        return context.tp_rank, context.tp_size
-    with contextlib.suppress(ImportError):  # before SGLang 1.0
-        parallel = importlib.import_module("sglang.srt.distributed")
-        return parallel.get_tensor_model_parallel_rank(), parallel.get_tensor_model_parallel_world_size()
-    return 0, 1

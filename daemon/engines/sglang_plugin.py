@@ -2,12 +2,17 @@
 
 The gateway's commands travel as an extra action of /weights_checker. That route needs the admin key, reaches every
 rank, returns a message, and does not wait for running requests, so a delta can be staged during generation.
+
+An exception in a hook would end the scheduler. The hooks therefore pass on whatever arguments they get, and leave a
+call to SGLang if they do not fit its release.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +20,9 @@ import msgspec
 from .plugin_protocol import METHOD, Reply
 from .sglang import watchdog
 from .sglang.pipeline import StageReplies
+from .sglang.releases import SUPPORTED
 
+_log = logging.getLogger(__name__)
 _SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
 _STAGES: Final = "patchswarm_stages"
 _MANAGER: Final = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
@@ -28,32 +35,57 @@ _LOADERS: Final = (f"{__package__}.sglang_loader.load", "patchswarm.daemon.local
 
 def register() -> None:
     """Install the hooks."""
+    import sglang
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
+    HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
+    if problem := SUPPORTED.too_old(getattr(sglang, "__version__", "")):
+        _log.warning("patchswarm: %s, so a gateway can only reload this engine in full", problem)
+        return
     HookRegistry.register(f"{_MANAGER}.check_weights", _handle, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.update_weights_from_disk", _check_reload, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.release_memory_occupation", _note_release, HookType.AROUND)
     for name in ("begin_weight_update", "end_weight_update", "update_weights_from_ipc"):
         HookRegistry.register(f"{_MANAGER}.{name}", _forget, HookType.BEFORE)
-    HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
     HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _record_parameters, HookType.AROUND)
     HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _each_iteration, HookType.BEFORE)
     HookRegistry.register(f"{_SCHEDULER}.maybe_sleep_on_idle", _sleep_unless_waiting, HookType.AROUND)
 
 
-def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    from .sglang.reload import record_parameters
+@contextlib.contextmanager
+def _contained() -> Iterator[None]:
+    """Log an exception of the plugin's own code instead of raising it."""
+    try:
+        yield
+    except Exception as error:
+        _warn_once(f"{type(error).__name__}: {error}")
 
+
+@functools.lru_cache(64)
+def _warn_once(problem: str) -> None:
+    _log.warning("patchswarm: the plugin does not support this SGLang setup (%s)", problem)
+
+
+def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     model = original(*args, **kwargs)
-    record_parameters(model)
+    with _contained():
+        from .sglang.reload import record_parameters
+
+        record_parameters(model)
     return model
 
 
-def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
-    if request.action != METHOD:
+def _handle(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:
+    with _contained():  # SGLang then rejects the action, as it does without the plugin
+        request, *_ = (*args, *kwargs.values())
+        if request.action == METHOD:
+            return _run(manager, request)
         if request.action == "reset_tensors":
             _forget(manager)
-        return original(manager, request)
+    return original(manager, *args, **kwargs)
+
+
+def _run(manager: Any, checking: Any) -> Any:
     from sglang.srt.managers.io_struct import CheckWeightsReqOutput
 
     def output(replies: list[Reply]) -> Any:
@@ -65,24 +97,30 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
         from .sglang.worker import SglangWorker
 
         watchdog.watch(manager.scheduler)
-        if not hasattr(manager.tp_worker, "patchswarm_worker"):
-            manager.tp_worker.patchswarm_worker = SglangWorker(manager)
-        reply = manager.tp_worker.patchswarm_worker.handle("".join(request.names or ()))
-    except Exception as error:  # an exception here would stop the scheduler
+        worker = getattr(manager.tp_worker, "patchswarm_worker", None) or SglangWorker(manager)
+        reply = worker.handle("".join(checking.names or ()))
+        manager.tp_worker.patchswarm_worker = worker  # one that has never replied must not take over the reloads
+    except Exception as error:  # the other ranks wait for this reply
         reply = Reply(error=f"the plugin does not support this SGLang setup ({error})")
+    answer = _answer(manager, checking, reply, output)
     manager.tp_worker.patchswarm_spoken = True
-    return _answer(manager, request, reply, output)
+    return answer
 
 
-def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> Any:
-    """Check a full reload on every rank, if a gateway has sent the plugin a command before."""
-    if not hasattr(manager.tp_worker, "patchswarm_spoken") or manager.offload_tags:
-        _forget(manager)
-        return original(manager, request)
+def _check_reload(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:
+    """Check a full reload on every rank, if the plugin has answered a gateway's command before."""
+    load = functools.partial(original, manager, *args, **kwargs)
+    with _contained():
+        if hasattr(manager.tp_worker, "patchswarm_spoken") and not manager.offload_tags:
+            return _reload(manager, (*args, *kwargs.values())[0], load)
+    _forget(manager)
+    return load()
+
+
+def _reload(manager: Any, request: Any, load: Callable[[], Any]) -> Any:
     from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqOutput
 
     worker = getattr(manager.tp_worker, "patchswarm_worker", None)
-    load = functools.partial(original, manager, request)
     try:
         own = worker.check_reload(request.model_path, load) if worker else load()
     except Exception as error:  # it would stop the scheduler
@@ -92,17 +130,22 @@ def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> A
         error = next((each.error for each in replies if each.error), "")
         return UpdateWeightFromDiskReqOutput(success=False, message=error) if error else own
 
-    return _answer(manager, request, Reply(error="" if own.success else own.message or "the reload failed"), output)
+    with _contained():
+        return _answer(manager, request, Reply(error="" if own.success else own.message or "the reload failed"), output)
+    return output([Reply(error="the ranks could not confirm the reload; the engine's log has the cause")])
 
 
-def _note_release(original: Callable[..., Any], manager: Any, request: Any) -> Any:
+def _note_release(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:
     """Forget the version when the weights' memory is released. It comes back with arbitrary contents."""
-    reply = original(manager, request)
-    if "weights" in manager.offload_tags:
-        _forget(manager)
+    reply = original(manager, *args, **kwargs)
+    with _contained():
+        if "weights" not in manager.offload_tags:
+            return reply
+    _forget(manager)
     return reply
 
 
+@_contained()
 def _forget(manager: Any, *_: Any, **__: Any) -> None:
     """Note that the weights change in a way that the plugin does not check."""
     if hasattr(manager.tp_worker, "patchswarm_worker"):
@@ -148,28 +191,32 @@ def _speaks_for_its_group() -> bool:
     return bool(is_control_broadcast_local() or get_parallel().tp_rank == 0)
 
 
+@_contained()
 def _each_iteration(scheduler: Any, *_: Any, **__: Any) -> None:
     watchdog.note_iteration(scheduler)
     if stages := getattr(scheduler, _STAGES, None):
         stages.poll()
 
 
-def _sleep_unless_waiting(original: Callable[..., Any], scheduler: Any) -> None:
+def _sleep_unless_waiting(original: Callable[..., Any], scheduler: Any, *args: Any, **kwargs: Any) -> Any:
     """Skip the idle sleep while replies are pending. With --sleep-on-idle, it would delay them by a second."""
-    if not ((stages := getattr(scheduler, _STAGES, None)) and stages.waiting):
-        original(scheduler)
+    stages = getattr(scheduler, _STAGES, None)
+    return None if stages and stages.waiting else original(scheduler, *args, **kwargs)
 
 
-def _guard_loader(original: Callable[..., Any], updater: Any, named_tensors: Any, load_format: Any = None) -> Any:
+def _guard_loader(original: Callable[..., Any], updater: Any, *args: Any, **kwargs: Any) -> Any:
     """Turn an exception of `sglang_loader.load` on any rank into a failed request."""
-    if load_format not in _LOADERS:
-        return original(updater, named_tensors, load_format)
-    load_format = next((name for name in _LOADERS if name in updater.custom_weight_loaders), load_format)
+    asked = kwargs.get("load_format", args[1] if len(args) > 1 else None)
+    if not (isinstance(asked, str) and asked in _LOADERS):
+        return original(updater, *args, **kwargs)
     try:
-        outcome = original(updater, named_tensors, load_format)
+        known = next((name for name in _LOADERS if name in updater.custom_weight_loaders), asked)
+        outcome = original(updater, *args[:1], *args[2:], **kwargs | {"load_format": known})
     except Exception as error:  # it would stop the scheduler
         outcome = False, f"{type(error).__name__}: {error}"
-    return next((each for each in _gather(outcome) if not each[0]), outcome)
+    with _contained():
+        return next((each for each in _gather(outcome) if not each[0]), outcome)
+    return outcome
 
 
 def _gather(value: object) -> list[Any]:

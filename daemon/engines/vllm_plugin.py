@@ -4,90 +4,122 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Collection, Iterable
+import logging
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
 from .plugin_protocol import METHOD, Reply
 from .vllm import BACKEND
+from .vllm.releases import SUPPORTED
 
+_log = logging.getLogger(__name__)
 _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "update_weights")
 """The worker methods that change its weights. The plugin's own reloads bypass the wrapper that watches them."""
 
 
 def register() -> None:
     """Add the gateway's RPC to the workers, and register the weight transfer backend. Safe to call again."""
-    with contextlib.suppress(ImportError):
-        from vllm.v1.worker.worker_base import WorkerWrapperBase
-
-        # The wrapper forwards these calls to its worker, unless it defines them itself.
-        for name, method in {METHOD: _handle, "sleep": _sleep, "discard": _discard, "wake_up": _wake_up}.items():
-            setattr(WorkerWrapperBase, name, method)
-        for name in _WRITING:
-            setattr(WorkerWrapperBase, name, functools.partialmethod(_write, name))
-    with contextlib.suppress(ImportError):
-        from vllm.v1.engine.core_client import DPLBAsyncMPClient
-
-        if hasattr(DPLBAsyncMPClient, "call_utility_all_async"):
-            DPLBAsyncMPClient.collective_rpc_async = _call_replicas
-    with contextlib.suppress(ImportError, ValueError):  # ValueError: already registered
-        from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
-
-        WeightTransferEngineFactory.register_engine(BACKEND, f"{__package__}.vllm.transfer", "DeltaTransferEngine")
+    for step in (_extend_workers, _extend_client, _register_backend):
+        try:
+            step()
+        except Exception as error:  # it would end the engine's start
+            _log.warning("patchswarm: a part of the plugin does not fit this vLLM (%s)", error)
 
 
-async def _call_replicas(
-    client: Any,
-    method: Any,
-    timeout: float | None = None,  # noqa: ASYNC109 -- vLLM's signature
-    args: tuple[Any, ...] = (),
-    kwargs: dict[str, Any] | None = None,
-) -> list[Any]:
+def _too_old() -> str:
+    import vllm
+
+    return SUPPORTED.too_old(getattr(vllm, "__version__", ""))
+
+
+def _extend_workers() -> None:
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
+    if not hasattr(WorkerWrapperBase, METHOD):
+        for name in () if _too_old() else (*_WRITING, "sleep", "discard", "wake_up"):
+            setattr(WorkerWrapperBase, name, _watched(name, getattr(WorkerWrapperBase, name, None)))
+        setattr(WorkerWrapperBase, METHOD, _handle)
+
+
+def _extend_client() -> None:
     """Keep the replies of all data-parallel replicas to the gateway's calls. vLLM keeps only the first one's.
 
     This runs in the API server. Workers cannot gather the replies: dense replicas share no process group, and those of
     a MoE get a call at different steps, so one would wait in the gather and another in its forward pass.
     """
-    replicas = await client.call_utility_all_async("collective_rpc", method, timeout, args, kwargs)
-    return [reply for replica in (replicas if method in {METHOD, "__dir__"} else replicas[:1]) for reply in replica]
+    from vllm.v1.engine.core_client import DPLBAsyncMPClient
+
+    original = DPLBAsyncMPClient.collective_rpc_async
+
+    async def call(client: Any, method: Any, *rest: Any, **named: Any) -> Any:
+        if method not in (METHOD, "__dir__"):
+            return await original(client, method, *rest, **named)
+        others = [named.get("timeout"), named.get("args", ()), named.get("kwargs")][len(rest) :]
+        replicas = await client.call_utility_all_async("collective_rpc", method, *rest, *others)
+        return [reply for replica in replicas for reply in replica]
+
+    if hasattr(DPLBAsyncMPClient, "call_utility_all_async") and original.__module__ != __name__:
+        DPLBAsyncMPClient.collective_rpc_async = call
+
+
+def _register_backend() -> None:
+    from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
+
+    with contextlib.suppress(ValueError):  # already registered
+        WeightTransferEngineFactory.register_engine(BACKEND, f"{__package__}.vllm.transfer", "DeltaTransferEngine")
 
 
 def _handle(wrapper: Any, message: str) -> Any:
-    if not hasattr(wrapper, "patchswarm_worker"):
-        try:
-            from .vllm.worker import VllmWorker
+    try:
+        reply = Reply(error=problem) if (problem := _too_old()) else _run(wrapper, message)
+    except Exception as error:  # it would leave vLLM's reply queues out of step
+        reply = Reply(error=f"the plugin does not support this vLLM version ({error})")
+    return msgspec.to_builtins(reply)
 
-            wrapper.patchswarm_worker = VllmWorker(wrapper.worker)
-        except (ImportError, AttributeError) as error:
-            return msgspec.to_builtins(Reply(error=f"the plugin does not support this vLLM version ({error})"))
+
+def _run(wrapper: Any, message: str) -> Reply:
+    from .vllm.worker import VllmWorker
+
     state = vars(wrapper)
-    wrapper.patchswarm_worker.asleep = bool(state.get("patchswarm_released"))
+    if "patchswarm_worker" not in state:
+        wrapper.patchswarm_worker = VllmWorker(wrapper.worker)
+    plugin: VllmWorker = wrapper.patchswarm_worker
+    plugin.asleep = bool(state.get("patchswarm_released"))
     if state.pop("patchswarm_discarded", False):
-        wrapper.patchswarm_worker.forget(discarded=True)
-    return msgspec.to_builtins(wrapper.patchswarm_worker.handle(message))
+        plugin.forget(discarded=True)
+    return plugin.handle(message)
 
 
-def _write(wrapper: Any, method: str, /, *args: Any, **kwargs: Any) -> Any:
-    wrapper.patchswarm_discarded = True
-    return getattr(wrapper.worker, method)(*args, **kwargs)
+def _watched(name: str, own: Callable[..., Any] | None) -> Callable[..., Any]:
+    """Return a method that passes its arguments on as they are: to the wrapper's `own` method, or to its worker's."""
+
+    def call(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+        method = functools.partial(own, wrapper) if own else getattr(wrapper.worker, name)
+        if name != "wake_up":
+            _note(wrapper, name, args, kwargs)
+            return method(*args, **kwargs)
+        result = method(*args, **kwargs)
+        _note(wrapper, name, args, kwargs)
+        return result
+
+    return call
 
 
-def _sleep(wrapper: Any, level: int = 1, **options: Any) -> Any:
-    wrapper.patchswarm_released = {"weights", "kv_cache"}
-    if level > 1:
+def _note(wrapper: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Record which memory is released, and whether the weights are lost. With unknown arguments, they are."""
+    released = vars(wrapper).setdefault("patchswarm_released", set())
+    first, keeps_weights = args[0] if args else kwargs.get("level" if name == "sleep" else "tags"), False
+    with contextlib.suppress(TypeError):
+        if name == "sleep":
+            released |= {"weights", "kv_cache"}
+            keeps_weights = not kwargs if first is None else first <= 1
+        elif name == "discard":
+            released.update(first)
+            keeps_weights = "weights" not in released.intersection(first)
+        elif name == "wake_up":
+            released -= set(first or released)
+            keeps_weights = True
+    if not keeps_weights:
         wrapper.patchswarm_discarded = True
-    return wrapper.worker.sleep(level, **options)
-
-
-def _discard(wrapper: Any, tags: Collection[str]) -> Any:
-    vars(wrapper).setdefault("patchswarm_released", set()).update(tags)
-    if "weights" in tags:
-        wrapper.patchswarm_discarded = True
-    return wrapper.worker.discard(tags)
-
-
-def _wake_up(wrapper: Any, tags: Iterable[str] | None = None, **options: Any) -> Any:
-    result = wrapper.worker.wake_up(tags, **options)
-    wrapper.patchswarm_released = vars(wrapper).get("patchswarm_released", set()) - set(tags) if tags else set()
-    return result

@@ -7,15 +7,17 @@ import os
 import re
 import secrets
 import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from ..engines.refused_options import REFUSED
+from ..engines.sglang.releases import UPDATABLE, updatable_options
 from ..errors import BadInputError, reason
+from .engine_support import Support, find_support
 from .placement import Placement, is_on
 from .processes import child_environment
 
@@ -35,13 +37,6 @@ _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_insta
 """Values of --load-format with which the engine does not read the folder."""
 _OFF: Final = frozenset({"false", "no", "off", "none", "null"})
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
-_PROBE: Final = """
-import importlib.metadata, importlib.util, sys
-registered = any(each.group.endswith("plugins") for each in importlib.metadata.distribution("patchswarm").entry_points)
-sys.exit(not (registered and importlib.util.find_spec("patchswarm.protocol.codec.hashing.element_sum")))
-"""
-"""Succeeds in an environment whose plugin knows element sums. It imports neither the engine nor the plugin."""
-_PROBE_S: Final = 60.0
 _START_LIMIT: Final = {"vllm": "VLLM_ENGINE_READY_TIMEOUT_S", "sglang": "SGLANG_WARMUP_TIMEOUT"}
 """The variables with which the engines end a start after ten minutes."""
 _NODE_LIMITS: Final = {
@@ -90,13 +85,15 @@ class EngineCommand:
     def allowing(self, start_s: float) -> EngineCommand:
         """Return the command with the engine's own time limits raised to `start_s`, except those that the user has set.
 
-        It blocks for a moment.
+        It also gets the options that its release needs for updates. This blocks for a moment.
         """
         limit_s, given = min(math.ceil(max(start_s, _MIN_LIMIT_S)), _MAX_LIMIT_S), _options(self.arguments)
         names = list(_NODE_LIMITS[self.kind]) if self.placement.count > 1 else []
         if self.kind == "sglang" and not self.has_plugin():
             names.append("watchdog-timeout")  # only the plugin feeds it during a pause
         added = [word for name in names if name not in given for word in (f"--{name}", str(limit_s))]
+        if self.kind == "sglang":
+            added += updatable_options(self._support.release, given, os.environ)
         return replace(self, arguments=(*self.arguments, *added), start_limit_s=limit_s)
 
     @property
@@ -111,19 +108,15 @@ class EngineCommand:
 
     def has_plugin(self) -> bool:
         """Return whether the engine's environment has a plugin that takes relative deltas. It blocks for a moment."""
-        try:
-            line = [str(_interpreter(self.program)), "-c", _PROBE]
-            ended = subprocess.run(  # noqa: S603 -- the engine's own interpreter
-                line,
-                env=self.environment(),
-                cwd=self.program.parent,
-                capture_output=True,
-                timeout=_PROBE_S,
-                check=False,
-            )
-        except (OSError, subprocess.TimeoutExpired):
-            return False
-        return ended.returncode == 0
+        return self._support.deltas
+
+    def support(self) -> Support:
+        """Return what will work with the releases in the engine's environment. The first call blocks for a moment."""
+        return self._support
+
+    @cached_property
+    def _support(self) -> Support:
+        return find_support(self.kind, self.program, self.environment())
 
     def environment(self) -> dict[str, str]:
         """Return the variables. The engine's own programs come first on PATH, as in an activated environment."""
@@ -136,14 +129,8 @@ class EngineCommand:
         defaults = {_START_LIMIT[self.kind]: str(self.start_limit_s)} if self.start_limit_s else {}
         if self.kind == "sglang":  # its /health would cache a token without a version key
             defaults["SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION"] = "0"
+            defaults |= UPDATABLE
         return defaults | child_environment() | added
-
-
-def _interpreter(program: Path) -> Path:
-    """Return the Python that a program's first line names or, behind a shell wrapper, the one beside it."""
-    with program.open("rb") as file:
-        named = re.match(rb"#!\s*(/\S*/python[\d.]*)\s", file.readline(4096))
-    return Path(os.fsdecode(named[1])) if named else program.resolve().parent / "python3"
 
 
 def _find(kind: str, prefix: Path | None) -> Path:

@@ -80,6 +80,9 @@ FAMILIES = {
 }
 ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() for name in names.split()}
 ARGUMENTS |= {"vllm-sessions": "", "sglang-sessions": ""}
+ARGUMENTS |= {f"{kind}-{name}-check": "" for kind in FAMILIES for name in ("dense", "faulty")}
+ARGUMENTS |= {"vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
+ARGUMENTS |= {f"{kind}-moe-defaults": "" for kind in FAMILIES if device() == "cuda"}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
@@ -95,7 +98,7 @@ NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "te
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
-NEED_ENGINES += ["test_sessions.py", "test_load.py"]
+NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 
@@ -208,6 +211,7 @@ def real_engine(tmp_path_factory):
                 checkpoints = write_checkpoints(folder, setup)
                 options = {"key": KEY, "plugin": "noplugin" not in setup, "arguments": ARGUMENTS[setup].split()}
                 options["arguments"].append(CACHE_REPORT[setup.split("-")[0]])
+                options["default_cache"] = setup.endswith("defaults")
                 options["environment"] = environment = {"XDG_CACHE_HOME": str(folder / "cache")}
                 if setup.startswith("sglang") and "2" in setup:  # on a CPU it wants a NUMA node or cores per rank
                     cores = os.sched_getaffinity(0)

@@ -11,7 +11,7 @@ from real_engines.install import device
 from daemon.gateway import host
 
 SETUPS = ("full-gpu",)
-pytestmark = pytest.mark.skipif(device() != "cpu", reason="a GPU has the real cache in every other test")
+pytestmark = pytest.mark.skipif(device() != "cpu", reason="on a GPU, test_releases.py has the real cache")
 
 
 async def state(rig, refusals=0):

@@ -136,6 +136,8 @@ class TestPlugin:
         settings = info["vllm_config"]["parallel_config"] if rig.engine.kind == "vllm" else info
         known = {option: settings[name] for option in REFUSED if (name := option.replace("-", "_")) in settings}
         own = {"vllm": {"enable-elastic-ep": False}, "sglang": {"elastic-ep-backend": None, "kt-weight-path": None}}
+        own["sglang"] |= dict.fromkeys(["enable-amd-monokernel", "enable-nvidia-megakernel"], False)
+        own["sglang"] |= {"enable-paged-experts": False, "weight-cache-mode": "off"}
         assert known == own[rig.engine.kind] | {"enable-eplb": False}
 
     async def test_weights_that_somebody_else_has_loaded_are_replaced(self, rig):

@@ -187,6 +187,7 @@ def serve(
                 remedy="give --join TOKEN, or run as the home's owner",
             )
     logs.configure(config.log.level, "json" if as_json else config.log.format)
+    _report_support(command)
 
     if home.is_initialised():
         _check_joined(home, config, token, joining)
@@ -233,6 +234,17 @@ def _group(home: Home, config: Config, gateway: GatewayConfig, count: int, port:
     return GroupSettings(
         port=port, credentials=Credentials(home), settings=equal | {"storage.rebuild": config.storage.rebuild}
     )
+
+
+def _report_support(command: EngineCommand) -> None:
+    """Say what will not work with the engine's release. Raises BadInputError if nothing will."""
+    import structlog
+
+    support, log = command.support(), structlog.get_logger()
+    if not support.updates:
+        raise BadInputError(support.notice)
+    if support.notice:  # an unknown release may be behind a wrapper, and in order
+        (log.warning if support.release else log.info)(support.notice)
 
 
 def _choose_rebuild(home: Home, slot_dir: Path | None, command: EngineCommand, update: str) -> str:

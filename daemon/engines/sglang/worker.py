@@ -16,8 +16,8 @@ import torch
 
 from ..drafts import Draft, Drafts
 from ..placement.module_state import addresses, fixed_addresses
-from ..plugin_protocol import Command, Commit, Inspect, Loaded, Reload, Reply, Verify
-from ..refused_options import refusal
+from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
+from ..refused_options import FORBIDDEN, refusal
 from ..worker import UpdateRefusedError, Worker
 from .reload import SglangRepacker, reading_only
 from .watchdog import extended
@@ -49,7 +49,8 @@ class SglangWorker(Worker):
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
-        self.unsupported = self._updater.load_rejection("a delta update") or ""
+        if rejection := self._updater.load_rejection("an update"):  # it holds for full reloads too
+            self.refusal = f"{FORBIDDEN}: {rejection.rstrip('.')}"
 
     def handle(self, message: str) -> Reply:
         """Run a command after any overlapped forward pass has finished."""
@@ -61,6 +62,7 @@ class SglangWorker(Worker):
     def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
         """Keep the watchdog from ending a command whose time grows with the model."""
         is_long = isinstance(command, Inspect | Reload | Loaded | Commit | Verify)
+        is_long |= isinstance(command, Describe) and command.checksums
         return extended(self._scheduler) if is_long else contextlib.nullcontext()
 
     def forget(self, *, discarded: bool = False) -> None:

@@ -15,12 +15,14 @@ from typing import Any
 import torch
 from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 
+from .releases import extensible_cache
+
 _log = logging.getLogger(__name__)
 
 
 def addresses_of(worker: Any) -> range:
     """Return the addresses that the cache has reserved. They have no memory during a loan."""
-    if (cache := _cache(worker)) is None:
+    if (cache := extensible_cache(worker)) is None:
         return range(0)
     return range(cache.buffer.base_ptr, cache.buffer.base_ptr + cache.buffer.capacity_bytes)
 
@@ -31,7 +33,7 @@ def borrowed(worker: Any, models: Sequence[torch.nn.Module], *, force: bool) -> 
 
     Does nothing unless the cache is reclaimable. With `force`, it is released even if vLLM expects the layer to fit.
     """
-    cache = _cache(worker)
+    cache = extensible_cache(worker)
     if cache is None or not (worker._kv_cache_reclaimable and cache.physical_bytes):  # noqa: SLF001 -- no public way
         yield
         return
@@ -73,7 +75,3 @@ def _give_back(cache: Any, blocks: int, cap_bytes: int | None) -> None:
             error,
         )
         os._exit(1)
-
-
-def _cache(worker: Any) -> Any:
-    return getattr(worker.model_runner, "extensible_kv_cache", None)

@@ -1,4 +1,4 @@
-"""Correct the cases in which vLLM 0.35 reports a successful reload and holds other weights than a fresh load."""
+"""Correct the cases in which vLLM reports a successful reload and holds other weights than a fresh load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
 from vllm.model_executor.model_loader.reload import inplace, layerwise
-from vllm.model_executor.model_loader.reload.direct import reloads_directly
 from vllm.model_executor.model_loader.reload.meta import SKIP_TENSORS, materialize_layer
 from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
@@ -20,6 +19,7 @@ from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
 from ..placement.module_state import held_tensors
 from ..placement.repacker import Repacker, like
 from ..placement.tracing import extent, storage_id, tensor_format
+from .releases import reloads_directly
 
 _KERNEL_DEPTH: Final = 6
 _COMMUNICATING: Final = ("FlashInferMoeEpExperts", "MoonEPExperts")

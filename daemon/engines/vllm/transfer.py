@@ -17,12 +17,12 @@ from vllm.distributed.weight_transfer.base import (
     WeightTransferInitInfo,
     WeightTransferUpdateInfo,
 )
-from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 
 from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
 from ..refused_options import refusal
+from .releases import model_refusal, run_hooks
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 
@@ -56,6 +56,8 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
         super().__init__(*args, **kwargs)
         if problem := refusal(lambda name: getattr(self.parallel_config, name, None)):
             raise BadInputError(problem, remedy="start it without that option")
+        if problem := model_refusal(self.model):
+            raise BadInputError(problem)
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Store the stream and the daemon's address. This backend needs no rendezvous."""
@@ -86,7 +88,7 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
     def finish_weight_update(self) -> None:
         """Rebuild the tensors that modules derive from their weights, such as MLA's absorbed projections."""
         with torch.no_grad(), fixed_addresses(self.model):
-            finalize_model_weights(self.model)
+            run_hooks(self.model, self.vllm_config)
 
     def shutdown(self) -> None:
         """Do nothing, because this backend holds no resources."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -11,17 +10,14 @@ from typing import Any
 import torch
 import vllm
 from vllm.config import set_current_vllm_config
-from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
-from vllm.model_executor.model_loader.reload.direct import reloads_directly
-from vllm.model_executor.model_loader.reload.lifecycle import finish_reload, start_reload, weight_update_active
-from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 
 from ..checkpoint import MappedCheckpoint
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
-from ..refused_options import refusal
+from ..refused_options import FORBIDDEN, refusal
 from ..worker import Worker
+from . import releases
 from .kv_cache import addresses_of, borrowed
 from .reload import VllmRepacker, corrected_reload
 
@@ -41,11 +37,10 @@ class VllmWorker(Worker):
         self.text_only = not worker.model_config.is_multimodal_model
         device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
-            settings = json.dumps([config.compile_factors(), vllm.envs.compile_factors()], sort_keys=True, default=str)
-            for path in (origin, config.model_config.model):  # each start may be on another version's folder
-                settings = settings.replace(json.dumps(path), '""')
-            self.identity = f"vllm {vllm.__version__} {device} {settings}"
+            self.identity = f"vllm {vllm.__version__} {device} {releases.settings(config, origin)}"
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
+        if problem := releases.model_refusal(self.model):
+            self.refusal = f"{FORBIDDEN}: {problem}"
 
     def handle(self, message: str) -> Reply:
         """Run a command with vLLM's configuration set, as its loaders expect."""
@@ -66,38 +61,47 @@ class VllmWorker(Worker):
             self._drafts.discard()
 
     def reload(self, path: str, names: set[str] | None) -> None:
-        """Call vLLM's `reload_weights`. Only its layerwise mode accepts part of a checkpoint."""
-        with corrected_reload(self.model):
+        """Reload through vLLM. Only its layerwise mode accepts part of a checkpoint."""
+        with releases.reload_mode(self.model, whole=names is None), corrected_reload(self.model):
             try:
-                if names is None or reloads_directly(self.model):
-                    self._worker.reload_weights(weights_path=path)
-                else:
-                    checkpoint = MappedCheckpoint(path)
-                    self._worker.reload_weights((name, checkpoint[name]) for name in sorted(names))
-            finally:
-                if weight_update_active():  # a failed reload leaves parameters on the meta device
-                    finish_reload(self.model, self._worker.model_config, self._worker.device)
+                with releases.keeping_adapters(self._worker):
+                    self._load(path, names if self.reloads_parts() else None)
+            except Exception:  # a layerwise reload has left parameters on the meta device
+                with contextlib.suppress(RuntimeError):  # a direct one would only add that tensors are missing
+                    self._finish_reload()
+                raise
+
+    def _load(self, path: str, names: set[str] | None) -> None:
+        if names is None:
+            with releases.target_only(self._worker.vllm_config):
+                self._worker.reload_weights(weights_path=path)
+        else:
+            checkpoint = MappedCheckpoint(path, names)
+            self._worker.reload_weights((name, checkpoint[name]) for name in sorted(names))
+
+    def _finish_reload(self) -> None:
+        releases.finish_reload(self.model, self._worker.model_config, self._worker.device)
 
     def reloads_parts(self) -> bool:
-        """Return whether vLLM is in its layerwise mode."""
-        return not reloads_directly(self.model)
+        """Return whether vLLM can use its layerwise mode."""
+        return releases.reloads_parts(self.model)
 
     def refresh(self) -> None:
         """Run the modules' post-load hooks, which rebuild derived tensors such as MLA's absorbed projections."""
         with torch.no_grad():  # not under `weights_already_processed`, where some hooks keep their old results
-            finalize_model_weights(self.model)
-        self._worker.model_runner.on_target_weights_replaced()
+            releases.run_hooks(self.model, self._worker.vllm_config)
+        releases.refresh_draft(self._worker)
 
     def plan_refresh(self) -> Callable[[], None]:
         """Find the hooks and note the addresses now, so that the pause does not walk through the model."""
-        hooks, addresses = list(_hooks(self.model, set())), Addresses(self.model)
+        hooks, addresses = releases.hooks(self.model, self._worker.vllm_config), Addresses(self.model)
 
         def refresh() -> None:
             with addresses.fixed():
                 with torch.no_grad():
                     for hook in hooks:
                         hook()
-                self._worker.model_runner.on_target_weights_replaced()
+                releases.refresh_draft(self._worker)
 
         return refresh
 
@@ -107,26 +111,26 @@ class VllmWorker(Worker):
 
 
 class _DraftWorker(VllmWorker):
-    """Updates a draft model, which vLLM's `reload_weights` leaves out."""
+    """Updates a draft model."""
 
-    def reload(self, path: str, names: set[str] | None) -> None:
+    def _load(self, path: str, names: set[str] | None) -> None:
         """Reload the draft with the calls that vLLM's own weight transfer makes."""
         checkpoint = self.open(path)
-        wanted = sorted(checkpoint if names is None or reloads_directly(self.model) else names)
         model: Any = self.model
-        with corrected_reload(model):
-            start_reload(model)
-            try:
-                model.load_weights((name, checkpoint[name]) for name in wanted)
-            finally:
-                finish_reload(model, self._worker.speculative_config.draft_model_config, self._worker.device)
+        releases.start_reload(model)
+        model.load_weights((name, checkpoint[name]) for name in sorted(checkpoint if names is None else names))
+        self._finish_reload()
+
+    def _finish_reload(self) -> None:
+        releases.finish_reload(self.model, self._worker.speculative_config.draft_model_config, self._worker.device)
 
 
 def _find_drafts(worker: Any) -> list[Draft]:
-    model, config = getattr(worker, "get_draft_model", lambda: None)(), getattr(worker, "speculative_config", None)
-    if model is None or config is None or config.draft_model_config is None:
+    model = getattr(worker, "get_draft_model", lambda: None)()
+    speculative = getattr(worker, "speculative_config", None)
+    if model is None or speculative is None or speculative.draft_model_config is None:
         return []
-    if getattr(config, "prefill_context_kv_only", False):  # vLLM has freed the draft's weights
+    if getattr(speculative, "prefill_context_kv_only", False):  # vLLM has freed the draft's weights
         return []
     from vllm.model_executor.layers.quantization.online import lm_head
 
@@ -139,17 +143,5 @@ def _find_drafts(worker: Any) -> list[Draft]:
         finally:
             lm_head.restore_quantized_lm_heads(model, refresh=False)  # the target's update follows, and does that
 
-    origin = config.draft_model_config.model
+    origin = speculative.draft_model_config.model
     return [Draft(_DraftWorker(worker, model, origin), origin, worker.model_config.model, scope)]
-
-
-def _hooks(module: torch.nn.Module, seen: set[torch.nn.Module]) -> Iterator[Callable[[], object]]:
-    """Yield the hooks that `finalize_model_weights` calls, in its order. The delta check would show a difference."""
-    if not isinstance(getattr(module, "quant_method", None), QuantizeMethodBase):
-        for child in module.children():
-            if child not in seen:
-                seen.add(child)
-                yield from _hooks(child, seen)
-    hook = getattr(module, "process_weights_after_loading", None)
-    if callable(hook) and not isinstance(module, QuantizeMethodBase):
-        yield hook

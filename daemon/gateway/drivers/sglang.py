@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from ...engines.plugin_protocol import METHOD, Command, Reply
+from ...engines.sglang.releases import SUPPORTED
 from ..errors import InvalidRequestError
 from ..response_stamp import Members, assemble, encode, members
 from ..version_policy import Applied
@@ -49,6 +50,7 @@ class SglangEngine(PluginEngine):
     routes = SGLANG
     key_hint = f"start SGLang with --admin-api-key, and {HttpEngine.key_hint} (both keys if it also has --api-key)"
     _served_name = ""
+    _release = ""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Requests stay in the scheduler with their caches: `in_place` is the only mode that loses nothing."""
@@ -115,7 +117,12 @@ class SglangEngine(PluginEngine):
         settings = await self.optional_table("GET", "/server_info")
         states = settings.get("internal_states")
         self.ranks = len(states) if isinstance(states, list) else 1
+        self._release = str(settings.get("version") or "")
         return settings
+
+    async def _plugin_problem(self) -> str:
+        """Send no command to an old release, whose scheduler a plugin before 0.4 would end."""
+        return SUPPORTED.too_old(self._release)
 
     async def _ping(self, timeout_s: float) -> None:
         """GET /server_info asks every scheduler. /model_info asks none, and /health waits out a pause."""

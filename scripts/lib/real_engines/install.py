@@ -33,11 +33,6 @@ RECIPES = {"vllm": 3, "sglang": 3}
 FLASHINFER = "0.7.6.post1"
 """The release that vLLM requires."""
 
-VLLM_KERNELS = (
-    "cpu_attn", "torch_bindings", "sgl-kernels/fla", "cpu_fused_moe", "utils", "spec_decode_utils", "cpu_isa",
-    "mamba_cpu", "sampling_kernels", "fp8_quant", "activation", "layernorm", "mla_decode", "pos_encoding",
-    "dynamic_4bit_int_moe_cpu", "block_table", "input_batch",
-)  # fmt: skip
 SGLANG_SKIPPED = (
     "cuda-", "flashinfer", "humming", "nvidia-cutlass", "nvidia-mathdx", "nvshmem", "quack", "sgl-", "sglang-kernel",
     "tilelang", "torch", "modelscope", "datasets", "py-spy", "tml-", "outlines", "kernels",
@@ -99,14 +94,23 @@ def install(engine: str) -> Path:
 
 def flashinfer_sources() -> list[Path]:
     """Return the files of FlashInfer that hold its row shuffles, which are plain torch. The rest needs a GPU."""
-    folder, names = _cache() / f"flashinfer-{FLASHINFER}", ("flashinfer/utils.py", "flashinfer/fused_moe/core.py")
-    if not all((folder / name).exists() for name in names):
-        with tempfile.TemporaryDirectory() as scratch:
+    folder = wheel_sources("flashinfer-python", FLASHINFER)
+    return [folder / "flashinfer/utils.py", folder / "flashinfer/fused_moe/core.py"]
+
+
+def wheel_sources(package: str, release: str) -> Path:
+    """Return a folder with the Python files of a wheel, downloading it if necessary."""
+    folder = _cache() / "sources" / f"{package}-{release}"
+    if not folder.exists():
+        folder.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
             download = ["download", "--no-deps", "--only-binary=:all:", "--dest", scratch]
-            _run(sys.executable, "-m", "pip", *download, f"flashinfer-python=={FLASHINFER}")
+            _run(sys.executable, "-m", "pip", *download, f"{package}=={release}")
             with zipfile.ZipFile(next(Path(scratch).glob("*.whl"))) as wheel:
-                wheel.extractall(folder, names)
-    return [folder / name for name in names]
+                wheel.extractall(f"{scratch}/tree", [name for name in wheel.namelist() if name.endswith(".py")])
+            if not folder.exists():  # another process may have been faster
+                Path(scratch, "tree").rename(folder)
+    return folder
 
 
 def _cache() -> Path:
@@ -142,7 +146,8 @@ def _install_vllm_for_cpu(venv: Path) -> None:
         # Triton's CPU build is not on PyPI, so x86 takes the Triton-free path that Arm uses.
         cpu = _site_packages(venv) / "vllm/platforms/cpu.py"
         _edit(cpu, r"if cls.get_cpu_architecture\(\) == CpuArchEnum.X86 and not HAS_TRITON:", "if False:")
-        _edit(cpu, r"(return not HAS_TRITON) and cls.get_cpu_architecture.*", r"\1")
+        if (_site_packages(venv) / "vllm/v1/worker/cpu/standalone_model_runner.py").exists():  # from 0.34
+            _edit(cpu, r"(return not HAS_TRITON) and cls.get_cpu_architecture.*", r"\1")
         _hide_avx512(_site_packages(venv) / "vllm")
         _compile_vllm_kernels(venv, csrc, headers)
 
@@ -172,14 +177,24 @@ def _compile_vllm_kernels(venv: Path, csrc: Path, headers: Path) -> None:
     precompiled.write_text("#include <torch/all.h>\n")
     _run(*compiler, "-x", "c++-header", precompiled)
 
-    def build(name: str) -> Path:
-        _run(*compiler, "-include", precompiled, "-c", cpu / f"{name}.cpp", "-o", cpu / f"{name}.o")
-        return cpu / f"{name}.o"
+    def build(source: Path) -> Path:
+        _run(*compiler, "-include", precompiled, "-c", source, "-o", source.with_suffix(".o"))
+        return source.with_suffix(".o")
 
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
-        objects = list(pool.map(build, VLLM_KERNELS))
+        objects = list(pool.map(build, _vllm_kernels(csrc.parent)))
     library = _site_packages(venv) / "vllm/_C_AVX2.abi3.so"
     _run("g++", "-shared", "-fopenmp", *objects, f"-L{torch}/lib", "-ltorch", "-ltorch_cpu", "-lc10", "-o", library)
+    _run(venv / "bin/python", "-c", f"import torch; torch.ops.load_library({str(library)!r})")  # finds missing symbols
+
+
+def _vllm_kernels(root: Path) -> list[Path]:
+    """Return the sources of this release's AVX2 build without oneDNN's, and those of its Triton-free model runner."""
+    listed = re.search(r"set\(VLLM_EXT_SRC_AVX2\s([^)]*)", (root / "cmake/cpu_extension.cmake").read_text())
+    if listed is None:
+        raise InstallError("vLLM's cmake/cpu_extension.cmake does not list the sources of an AVX2 build")
+    names = {*re.findall(r'"(.*\.cpp)"', listed[1]), "csrc/cpu/block_table.cpp", "csrc/cpu/input_batch.cpp"}
+    return [root / name for name in sorted(names) if "dnnl" not in name and (root / name).exists()]
 
 
 def _install_sglang_for_cpu(venv: Path) -> None:

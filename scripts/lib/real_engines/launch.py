@@ -78,6 +78,7 @@ class RealEngine:
         name: The served model name.
         key: vLLM's API key or SGLang's admin key. SGLang cannot be updated without one.
         plugin: Whether the engine can import patchswarm.
+        default_cache: On a GPU, let the engine size its KV cache, which then fills the device.
         arguments: Extra command-line arguments, which override the defaults.
         environment: Extra environment variables.
 
@@ -92,6 +93,7 @@ class RealEngine:
         name: str = "model",
         key: str = "",
         plugin: bool = True,
+        default_cache: bool = False,
         arguments: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:
@@ -100,7 +102,7 @@ class RealEngine:
         self.url = f"http://127.0.0.1:{self.port}"
         self.log = folder / "engine.log"
         self.process: subprocess.Popen[bytes] | None = None
-        self._arguments = arguments
+        self._arguments = [*_small(kind, default_cache=default_cache), *arguments]
         self._environment = dict(environment or {})
 
     def start(self) -> None:
@@ -163,7 +165,7 @@ class RealEngine:
         else:
             program = [f"{venv}/bin/python", "-m", "sglang.launch_server", "--model-path"]
         address = ["--served-model-name", self.name, "--host", "127.0.0.1", "--port", str(self.port)]
-        return [*program, str(self.model.absolute()), *address, *_small(self.kind), *self._arguments]
+        return [*program, str(self.model.absolute()), *address, *self._arguments]
 
 
 def serve_with(kind: str, folder: Path) -> tuple[list[str], dict[str, str]]:
@@ -173,15 +175,16 @@ def serve_with(kind: str, folder: Path) -> tuple[list[str], dict[str, str]]:
     return ["--engine", kind, "--engine-env", str(install(kind)), "--", *_small(kind)], environment
 
 
-def _small(kind: str) -> list[str]:
-    """Return the options that keep an engine small, and make it run on a CPU."""
+def _small(kind: str, *, default_cache: bool = False) -> list[str]:
+    """Return the options that keep an engine small, and make it run on a CPU. On a GPU it captures CUDA graphs."""
+    fills = default_cache and device() == "cuda"
     if kind == "vllm":
         flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
-        flags += " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
+        flags += "" if fills else " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
         if device() == "cpu":
             flags += " --enforce-eager"
     else:
-        flags = "--max-total-tokens 4096 --context-length 1024 --sleep-on-idle"
+        flags = "--context-length 1024 --sleep-on-idle" + ("" if fills else " --max-total-tokens 4096")
         if device() == "cpu":
             flags += " --device cpu --attention-backend torch_native --disable-overlap-schedule"
             flags += " --disable-custom-all-reduce --lora-backend torch_native"
@@ -199,10 +202,10 @@ def _write_entry_points(folder: Path) -> Path:
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
     on_cpu = "fp8_kernel", "cpu_parallel", "cpu_routing", "full_gpu"
-    for name in ("damage", "mtp_draft", *(on_cpu if device() == "cpu" else ())):
+    for name in ("damage", "reloads", "mtp_draft", *(on_cpu if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
-    for name in ("damage", *(("mtp_draft", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
+    for name in ("damage", "reloads", *(("mtp_draft", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
         project["entry-points"]["sglang.srt.plugins"][name] = f"{name}:register_sglang"
     lines = []
     for group, points in project["entry-points"].items():

@@ -113,6 +113,19 @@ def test_with_load_balancing_the_plugin_answers_and_refuses_every_version(manage
     assert "--enable-eplb" in send(manager, Inspect(str(tmp_path / "new"))).error
 
 
+def test_an_optimization_that_forbids_reloads_is_named_before_the_first_load(manager, tmp_path):
+    del manager.tp_worker.patchswarm_worker
+    manager.tp_worker.model_runner.weight_updater.load_rejection.return_value = "Set SGLANG_K3_SHARDED_MOE=0."
+    assert not send(manager, Describe()).error
+    assert "SGLANG_K3_SHARDED_MOE=0" in send(manager, Inspect(str(tmp_path / "new"))).error
+
+
+def test_a_scheduler_that_lacks_a_method_keeps_its_own_reload(manager, tmp_path):
+    del manager.tp_worker.patchswarm_worker, manager.scheduler.wait_for_launched_forward
+    assert "does not support this SGLang" in send(manager, Describe()).error
+    assert reload(manager, tmp_path / "new", lambda model: model.reload(checkpoint(1))).success
+
+
 def test_the_first_stage_answers_once_all_have_replied_and_names_one_that_never_does(monkeypatch):
     store, answers = torch.distributed.HashStore(), []
     stages = [pipeline.StageReplies(store, 0, stage, 3) for stage in range(3)]

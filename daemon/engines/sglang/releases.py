@@ -1,0 +1,43 @@
+"""Hold all that depends on the release of SGLang. `serve` and the gateway read it without SGLang."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from ..release_range import ReleaseRange, numbers
+
+SUPPORTED: Final = ReleaseRange("SGLang", (1, 0, 1))
+"""Earlier releases lack the request field that carries the gateway's commands."""
+
+UPDATABLE: Final = {
+    "SGLANG_K3_SHARDED_MOE": "0",
+    "SGLANG_OPT_DEEPGEMM_HC_PRENORM": "0",
+    "SGLANG_OPT_HOPPER_BLOCK_FP8_BF16": "0",
+    "SGLANG_QWEN35_PACKED_IN_PROJ": "0",
+}
+"""These variables turn off the default optimizations under which SGLang rejects every update."""
+_INDEXER: Final = "enable-dsa-fused-indexer"
+
+
+def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
+    """Return the options that do the same. An unknown option would end the start, so none is added in vain."""
+    applies = numbers(release) >= SUPPORTED.first and environment.get("SGLANG_USE_AITER")
+    return [f"--no-{_INDEXER}"] if applies and _INDEXER not in given else []
+
+
+def tensor_parallel_place() -> tuple[int, int]:
+    """Return this worker's tensor parallel rank and world size, or (0, 1) outside SGLang.
+
+    If a sharded worker got (0, 1) by mistake, its update would be refused, because no shape would fit.
+    """
+    with contextlib.suppress(ImportError, AttributeError):
+        from sglang.srt.runtime_context import get_parallel
+
+        return get_parallel().tp_rank, get_parallel().tp_size
+    with contextlib.suppress(ImportError):  # before 1.0
+        from sglang.srt.distributed import get_tensor_model_parallel_rank, get_tensor_model_parallel_world_size
+
+        return get_tensor_model_parallel_rank(), get_tensor_model_parallel_world_size()
+    return 0, 1

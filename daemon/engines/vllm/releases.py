@@ -1,0 +1,189 @@
+"""Hold all that differs between the supported releases of vLLM.
+
+The functions look for features, because a build from source lies between two releases. They import vLLM only when they
+are called, so `serve` can read the range. `scripts/check_engine_releases` compares the plugin with each release.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from ..release_range import ReleaseRange
+
+SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
+_DIRECT: Final = "_ckpt_param_names"
+"""From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
+
+
+def model_refusal(model: Any) -> str:
+    """Return why this release cannot update a model, or ""."""
+    if _finalizer() is None and hasattr(model, "process_weights_after_loading"):
+        return (
+            f"vLLM before 0.34 does not run the post-load hook of {type(model).__name__} after a reload; upgrade vLLM"
+        )
+    try:
+        for module in model.modules():
+            if hasattr(module, "validate_weight_reload"):
+                module.validate_weight_reload()
+    except RuntimeError as error:
+        return str(error)
+    return ""
+
+
+def settings(config: Any, origin: str) -> str:
+    """Return the settings that select kernels, without the checkpoints' paths, which may differ at each start."""
+    from vllm import envs
+
+    if hasattr(config, "compile_factors"):
+        factors = config.compile_factors()
+    else:  # 0.33 gives only a hash
+        config = copy.copy(config)
+        config.model_config = copy.copy(config.model_config)
+        config.model_config.model = ""
+        factors = config.compute_hash()
+    text = json.dumps([factors, envs.compile_factors()], sort_keys=True, default=str)
+    return text.replace(json.dumps(origin), '""').replace(json.dumps(config.model_config.model), '""')
+
+
+def reloads_directly(model: Any) -> bool:
+    """Return whether the next reload writes straight into the parameters, for which it needs the whole checkpoint."""
+    return _DIRECT in vars(model)
+
+
+def reloads_parts(model: Any) -> bool:
+    """Return whether a reload can be layerwise. A user's explicit choice of the direct mode builds other layers."""
+    return not (reloads_directly(model) and os.environ.get("VLLM_RELOAD_MODE") == "direct")
+
+
+@contextlib.contextmanager
+def reload_mode(model: Any, *, whole: bool) -> Iterator[None]:
+    """Make the reload inside the block layerwise, if the direct mode cannot do it.
+
+    The direct mode refuses a part of a checkpoint, and a model whose parameter objects have been replaced. vLLM records
+    what both modes need, and a layerwise reload keeps the parameters' objects and memory, so the modes can alternate.
+    """
+    state = vars(model)
+    recorded = (each for name, each in model.named_parameters(remove_duplicate=False) if name in state[_DIRECT])
+    if _DIRECT not in state or not reloads_parts(model) or (whole and all(hasattr(each, "_ckpt") for each in recorded)):
+        yield
+        return
+    names = state.pop(_DIRECT)
+    try:
+        yield
+    finally:
+        state[_DIRECT] = names
+
+
+def start_reload(model: Any) -> None:
+    """Prepare a model for `load_weights`."""
+    from vllm.model_executor.model_loader.reload import layerwise
+
+    lifecycle = _lifecycle()
+    (lifecycle.start_reload if lifecycle else layerwise.initialize_layerwise_reload)(model)
+
+
+def finish_reload(model: Any, model_config: Any, device: Any) -> None:
+    """Finish the reload that has been started, if any."""
+    from vllm.model_executor.model_loader.reload import layerwise
+
+    if (lifecycle := _lifecycle()) is None:
+        layerwise.finalize_layerwise_reload(model, model_config)
+    elif lifecycle.weight_update_active():
+        lifecycle.finish_reload(model, model_config, device)
+
+
+@contextlib.contextmanager
+def target_only(config: Any) -> Iterator[None]:
+    """Keep 0.36 from reloading a draft that has the target's path. The draft's worker has done so, with its checks."""
+    target, draft = config.model_config, getattr(config.speculative_config, "draft_model_config", None)
+    if draft is None or draft is target or draft.model != target.model:
+        yield
+        return
+    draft.model = ""
+    try:
+        yield
+    finally:
+        draft.model = target.model
+
+
+@contextlib.contextmanager
+def keeping_adapters(worker: Any) -> Iterator[None]:
+    """Put back the adapters that a reload drops before 0.35. vLLM would read them from folders that may be gone."""
+    manager = getattr(worker.model_runner, "lora_manager", None)
+    if manager is None or not hasattr(worker.model_runner, "reset_lora_state"):
+        yield
+        return
+    adapters = manager._adapter_manager  # noqa: SLF001 -- no public way
+    loaded = adapters.list_adapters()
+    try:
+        yield
+    finally:
+        for number, adapter in loaded.items():  # the next request copies it to the device again
+            adapters._registered_adapters[number] = adapter  # noqa: SLF001 -- `add_adapter` would pack it twice
+
+
+def run_hooks(model: Any, config: Any) -> None:
+    """Run the post-load hooks with which a reload ends."""
+    finalize = _finalizer()
+    for hook in [partial(finalize, model)] if finalize else hooks(model, config):
+        hook()
+
+
+def hooks(model: Any, config: Any) -> list[Callable[[], object]]:
+    """Return the hooks of `run_hooks`, in their order. The delta check would show a difference."""
+    from vllm.model_executor.layers.attention import is_deferred_attention_layer
+    from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
+
+    if _finalizer() is None:  # in 0.33 only attention has hooks, and they take the dtype
+        layers = filter(is_deferred_attention_layer, model.modules())
+        return [partial(each.process_weights_after_loading, config.model_config.dtype) for each in layers]
+    seen = set()
+
+    def below(module: Any) -> Iterator[Callable[[], object]]:
+        if not isinstance(getattr(module, "quant_method", None), QuantizeMethodBase):
+            for child in module.children():
+                if child not in seen:
+                    seen.add(child)
+                    yield from below(child)
+        hook = getattr(module, "process_weights_after_loading", None)
+        if callable(hook) and not isinstance(module, QuantizeMethodBase):
+            yield hook
+
+    return list(below(model))
+
+
+def refresh_draft(worker: Any) -> None:
+    """Rebuild what a draft derives from the target. Before 0.35, the runner's method for that drops all adapters."""
+    if hasattr(worker.model_runner, "on_target_weights_replaced"):
+        worker.model_runner.on_target_weights_replaced()
+    elif (draft := worker.get_draft_model()) is not None:
+        from vllm.model_executor.layers.quantization.online.lm_head import refresh_quantized_lm_heads
+
+        refresh_quantized_lm_heads(draft)
+
+
+def extensible_cache(worker: Any) -> Any:
+    """Return the KV cache that can lend its memory, or None. 0.33 has none."""
+    return getattr(worker.model_runner, "extensible_kv_cache", None)
+
+
+def _finalizer() -> Any:
+    try:
+        from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
+    except ImportError:  # 0.33
+        return None
+    return finalize_model_weights
+
+
+def _lifecycle() -> Any:
+    try:
+        from vllm.model_executor.model_loader.reload import lifecycle
+    except ImportError:  # 0.33 has only the layerwise mode
+        return None
+    return lifecycle

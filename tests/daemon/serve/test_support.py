@@ -1,0 +1,76 @@
+"""What `serve` finds out about the releases in an engine's environment, and what it does about them."""
+
+import sys
+
+import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+from support import stand_in_engine
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.errors import BadInputError, Exit
+from patchswarm.daemon.serve.engine_command import EngineCommand
+from patchswarm.daemon.telemetry import logs
+
+
+def installed(root, kind, release, plugin="0.4.0", *, routes="/weight_info /update_weight_version", arguments=()):
+    """Return the command for an environment that has only the metadata and files that `serve` looks for."""
+    files = {f"{kind}-1.dist-info/METADATA": f"Name: {kind}\nVersion: {release}\n"}
+    files |= {f"{kind}/__init__.py": "raise SystemExit(1)", f"{kind}/entrypoints/routes.py": routes}
+    if plugin:
+        files["patchswarm-1.dist-info/METADATA"] = f"Name: patchswarm\nVersion: {plugin}\n"
+        files["patchswarm-1.dist-info/entry_points.txt"] = "[vllm.general_plugins]\npatchswarm = a:b\n"
+        files["patchswarm/protocol/codec/hashing/element_sum.py"] = ""
+    if plugin >= "0.4":
+        files["patchswarm/daemon/engines/release_range.py"] = ""
+    files["bin/python3"] = f'#!/bin/sh\nPYTHONPATH={root} exec {sys.executable} -S "$@"\n'
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    (root / "bin/python3").chmod(0o755)
+    return EngineCommand.of(kind, stand_in_engine.install(root), arguments, name="qwen", adapters=False)
+
+
+@pytest.mark.parametrize(
+    ("kind", "release", "plugin", "said"),
+    [
+        ("vllm", "0.33.0", "0.4.0", ""),
+        ("vllm", "0.36.2rc1+cu130", "0.4.0", ""),
+        ("vllm", "0.35.0", "0.2.0", ""),
+        ("sglang", "1.10.0.post1", "0.4.0", ""),
+        ("vllm", "0.32.9", "0.4.0", "vLLM 0.33 to 0.36, not 0.32.9, so every update will be a full reload"),
+        ("vllm", "0.37.0", "0.4.0", "will try deltas"),
+        ("vllm", "0.1.dev7+gabc", "0.4.0", "will try deltas"),
+        ("vllm", "0.34.0", "0.2.0", "made for vLLM 0.35"),
+        ("vllm", "0.36.0", "", "has no plugin"),
+        ("sglang", "0.5.23", "0.4.0", "SGLang 1.0.1 or later, not 0.5.23"),
+    ],
+)
+def test_a_host_counts_on_deltas_only_inside_the_range(tmp_path, kind, release, plugin, said):
+    support = installed(tmp_path, kind, release, plugin).support()
+    assert (support.release, support.plugin, support.deltas, support.updates) == (release, plugin, not said, True)
+    assert said in support.notice
+    assert bool(support.notice) == bool(said)
+
+
+@pytest.mark.parametrize(("routes", "said"), [("", "no update can work"), ("/weight_info", "will be a full reload")])
+def test_serve_says_what_will_work_before_it_joins(tmp_path, monkeypatch, routes, said):
+    monkeypatch.setattr(logs, "configure", lambda *_: None)
+    installed(tmp_path, "vllm", "0.24.0", routes=routes)
+    line = ["serve", "--stream", "qwen", "--engine", "vllm", "--gateway-listen", "127.0.0.1:0"]
+    with capture_logs() as events:
+        result = CliRunner().invoke(main, [*line, "--engine-env", str(tmp_path), "--home", str(tmp_path / "home")])
+    assert result.exit_code == (Exit.HOME if routes else Exit.BAD_INPUT)
+    assert said in (str(events) if routes else result.output)
+
+
+def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(tmp_path, monkeypatch):
+    monkeypatch.setenv("SGLANG_USE_AITER", "1")
+    monkeypatch.setenv("SGLANG_OPT_DEEPGEMM_HC_PRENORM", "1")
+    command = installed(tmp_path, "sglang", "1.0.1", arguments=["--weight-cache-mode", "off"]).allowing(60)
+    variables = command.environment()
+    assert (variables["SGLANG_K3_SHARDED_MOE"], variables["SGLANG_OPT_DEEPGEMM_HC_PRENORM"]) == ("0", "1")
+    assert command.arguments[-1] == "--no-enable-dsa-fused-indexer"
+    assert installed(tmp_path, "sglang", "0.5.23").allowing(60).arguments[-2:] == ("--watchdog-timeout", "1800")
+    with pytest.raises(BadInputError, match="--weight-cache-mode"):
+        installed(tmp_path, "sglang", "1.0.1", arguments=["--weight-cache-mode", "client"])
