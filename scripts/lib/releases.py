@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -41,9 +42,18 @@ def python_of(commit: str) -> tuple[str, ...]:
                 raise UnknownCommitError(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
             subprocess.run(["tar", "-xC", package], input=archive.stdout, check=True)
             subprocess.run([*python, "-m", "compileall", "-q", package], check=True)
+            _share_kernels(package)
             compile_kernels(python)
             (folder / "complete").touch()
     return python
+
+
+def _share_kernels(package: Path) -> None:
+    """Offer the checkout's compiled kernels. A file's name has a digest of its source, so only equal ones are used."""
+    for layer in _LAYERS:
+        for kernel in (ROOT / layer).rglob("*.nbc"):
+            if (folder := package / kernel.parent.relative_to(ROOT)).is_dir():
+                shutil.copy(kernel, folder)
 
 
 def python_in(folder: Path) -> tuple[str, ...]:

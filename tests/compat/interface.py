@@ -278,7 +278,7 @@ def gateway_api():
 
 
 def router_api():
-    """Return the routes that `route` serves itself, their JSON fields, and the errors that HAProxy answers with."""
+    """Return the routes that `route` serves itself, their JSON fields, its metrics, and HAProxy's errors."""
     api = importlib.import_module("patchswarm.daemon.route.api").FleetApi(dict, mock.AsyncMock(), stream="a")
 
     async def describe(app):
@@ -292,7 +292,12 @@ def router_api():
 
     config = output("-m", "patchswarm.daemon", "route", "--stream", "a", "--print-config")
     errors = {f"{kind}={status}" for kind, status in re.findall(r'"type":"(\w+)".*?"code":(\d+)', config)}
-    return {"router": asyncio.run(describe(api.application())) | {"errors": sorted(errors)}}
+    stats = mock.Mock(servers=[], waiting=0, refused=0)
+    metrics = importlib.import_module("patchswarm.daemon.route.metrics").render_metrics("a", stats, None, 0)
+    return {
+        "router": asyncio.run(describe(api.application())) | {"errors": sorted(errors)},
+        "router metrics": metric_types(metrics.decode()),
+    }
 
 
 def http_api():

@@ -1,15 +1,16 @@
-"""Released daemons follow and join through a host that rebuilds on demand, and the last release opens its home."""
+"""Released daemons follow and join through a host that rebuilds on demand, and each opens the other's home."""
 
 import pytest
+from compat.test_rolling_upgrade import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
 from daemon.end_to_end.test_on_demand_host import Run, add_host
 from local_fleet import Node
-from support.released import RELEASES, THIRD, released_command
+from support.released import FOURTH, RELEASES, THIRD, released_command
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
-def test_the_last_release_opens_a_home_with_pending_steps_and_never_goes_backwards(root, tmp_path):
+def test_a_release_without_that_mode_opens_a_home_with_pending_steps_and_never_goes_backwards(root, tmp_path):
     with Fleet(root) as fleet:
         fleet.add_head()
         host, run = add_host(fleet, "host"), Run(fleet, "qwen", tmp_path)
@@ -23,6 +24,26 @@ def test_the_last_release_opens_a_home_with_pending_steps_and_never_goes_backwar
         host.start()
         assert host.client.wait("qwen", 0, WAIT_S).version == 4
         run.check(host, 4)
+
+
+def test_pending_steps_and_element_sums_of_a_release_survive_an_upgrade_and_the_way_back(root, tmp_path):
+    released = released_command(FOURTH)
+    with Fleet(root) as fleet:
+        (head := add(fleet, "head", released)).start()
+        (host := add(fleet, "host", released, storage={"rebuild": "on_demand", "slots": 1})).start()
+        run = Run(fleet, "qwen", tmp_path)
+        run.step(host)
+        for first, program in ((1, CURRENT), (4, released)):
+            run.step(host, count=2)
+            head.stop()
+            switch(host, program)
+            assert host.client.wait("qwen", 0, WAIT_S).version == first + 2
+            assert (run.files(host).version, run.files(host).pending_steps) == (first, 2)
+            head.use(program)
+            head.start()
+            run.step(host)
+            assert (run.files(host).version, run.files(host).pending_steps) == (first, 3)
+            run.check(host, first + 3)
 
 
 @pytest.mark.parametrize("release", RELEASES)

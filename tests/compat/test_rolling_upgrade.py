@@ -11,7 +11,7 @@ from daemon.sharded.conftest import configure
 from daemon.single import until
 from local_fleet import COMMAND, Node
 from support.checkpoints import files_of, model, stepped, write
-from support.released import FIRST, RELEASES, SECOND, THIRD, released_command
+from support.released import FIRST, RELEASES, released_command
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.replica.building.patch_reader import chunk_readers
@@ -126,7 +126,7 @@ def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(root, tmp_path, r
         assert [each.get("how") for each in said(fleet.nodes["host"], "committed")] == ["blocks"]
 
 
-@pytest.mark.parametrize("release", [SECOND, THIRD])
+@pytest.mark.parametrize("release", RELEASES[1:])
 def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(root, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)
     with Fleet(root) as fleet:
@@ -145,7 +145,7 @@ def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(root, tmp
         head.command("verify", "--stream", "qwen")
 
 
-@pytest.mark.parametrize("release", [SECOND, THIRD])
+@pytest.mark.parametrize("release", RELEASES[1:])
 def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(root, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)
     with Fleet(root) as fleet:
@@ -166,7 +166,9 @@ def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(root, tmp_path,
         assert fleet.publish(next(steps), "qwen")["version"] == 3
 
 
-@pytest.mark.parametrize(("writer", "reader"), [*((each, None) for each in RELEASES), (None, SECOND), (None, THIRD)])
+@pytest.mark.parametrize(
+    ("writer", "reader"), [*((each, None) for each in RELEASES), *((None, each) for each in RELEASES[1:])]
+)
 async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(root, tmp_path, writer, reader):
     writer, reader = (released_command(each) if each else CURRENT for each in (writer, reader))
     mirror, steps = tmp_path / "mirror", checkpoints(tmp_path)

@@ -1,4 +1,4 @@
-"""A trainer keeps generating through one router while a fleet of 636e4a4 is upgraded, one program after another.
+"""A trainer keeps generating through one router while a released fleet is upgraded, one program after another.
 
 The head and a second trainer node publish a sharded stream. The router reaches three gateways: the host `split` has one
 that is dialed directly and one behind a tunnel, and the host `serve` has one behind a tunnel.
@@ -22,7 +22,7 @@ from daemon.conftest import WAIT_S, Fleet
 from daemon.mirror.test_end_to_end import said
 from local_fleet import Node, clean_environment, free_port
 from support.plain_job import job
-from support.released import THIRD, released_command, released_python
+from support.released import FOURTH, THIRD, released_command, released_python
 
 from patchswarm import AsyncClient
 
@@ -32,6 +32,8 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("torch") or not shutil.which("haproxy"), reason="needs torch and HAProxy"),
 ]
 GATEWAYS = 3
+HEAD_LAST = ("split", "serve", "trainer", "head", "route", "library")
+HEAD_FIRST = ("route", "head", "serve", "trainer", "split")
 
 
 class Service:
@@ -199,30 +201,32 @@ class Trainer:
 
 
 @pytest.fixture
-def fleet(root, request):
+def fleet(root, request, release):
     failed = request.session.testsfailed
     with contextlib.ExitStack() as stack:
-        yield ServingFleet(root, stack, released_command(THIRD))
+        yield ServingFleet(root, stack, released_command(release))
         if request.session.testsfailed > failed:
             for log in sorted(root.glob("*.log")):
                 print(f"==== {log.name}\n{log.read_text()[-4000:]}")
 
 
 @pytest.mark.parametrize(
-    "order",
+    ("release", "order"),
     [
-        pytest.param(("split", "serve", "trainer", "head", "route", "library"), id="head last"),
-        pytest.param(("route", "head", "serve", "trainer", "split"), id="head first"),
+        pytest.param(THIRD, HEAD_LAST, id="0.2.0, head last"),
+        pytest.param(THIRD, HEAD_FIRST, id="0.2.0, head first"),
+        pytest.param(FOURTH, HEAD_LAST, id="0.3.0, head last"),
+        pytest.param(FOURTH, HEAD_FIRST, id="0.3.0, head first", marks=pytest.mark.slow),
     ],
 )
-async def test_generation_and_control_calls_work_throughout_a_rolling_upgrade(fleet, root, tmp_path, order):
+async def test_generation_and_control_calls_work_throughout_a_rolling_upgrade(fleet, root, tmp_path, release, order):
     (base := root / "base").mkdir()
     (base / "config.json").write_text("{}")
     sockets = [node.home / "patchswarm.sock" for node in fleet.trainers]
     connector = aiohttp.TCPConnector(force_close=True)  # the router restarts
     async with aiohttp.ClientSession(fleet.url, connector=connector) as session, contextlib.AsyncExitStack() as ranks:
         trainer = Trainer(fleet, session, tmp_path)
-        publish = ranks.enter_context(job(released_python(THIRD), sockets, "qwen", base))
+        publish = ranks.enter_context(job(released_python(release), sockets, "qwen", base))
         await trainer.publish(publish)
         await trainer.until_all_answer()
         await trainer.step(publish)
