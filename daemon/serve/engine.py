@@ -18,9 +18,10 @@ import structlog
 from ...protocol.backoff import doubled
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..config.units import format_duration
+from ..engines.refused_options import FORBIDDEN
 from ..errors import BadInputError, DaemonError, Exit, InUseError
 from ..gateway.drivers.base import EngineGoneError
-from ..gateway.update.loader import VersionRefusedError
+from ..gateway.update.loader import PartlyLoadedError, VersionRefusedError
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied
@@ -82,6 +83,8 @@ class _End:
     """A check found that the version does not fit, and `why` names the version."""
     remedy: str = EngineStartError.remedy
     is_remote: bool = False
+    partly_loaded: bool = False
+    """The refusal may be the fault of the engine or its options, and no newer version would help then."""
 
     @classmethod
     def of(cls, end: NodeEnd) -> _End:
@@ -120,6 +123,7 @@ class EngineSupervisor:
         self._folder, self._port, self._report, self._bars = folder, port, report, bars
         self._serving_since_s: float | None = None
         self._told = ""
+        self._has_come_up = False
         self._next_progress_s = 0.0
         self._starts = Starts(settings.max_starts)
         copy = OlderCopy(processes, client, settings.stream, folder)
@@ -196,8 +200,8 @@ class EngineSupervisor:
         return Failure(
             version=version_of(lease),
             why=why if end.refused else f"version {lease.version} cannot be loaded: {why}",
-            certain=end.refused,
-            hopeless=end.code in _HOPELESS,
+            certain=end.refused and not end.partly_loaded,
+            hopeless=end.partly_loaded or end.code in _HOPELESS,
             unrunnable=end.code == keeper.CANNOT_RUN,
         )
 
@@ -224,12 +228,17 @@ class EngineSupervisor:
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:
-            return _End(error.args[0], refused=True, remedy=error.remedy)
+            if FORBIDDEN in error.args[0] and not self._has_come_up:  # later, a new config may be the cause
+                why = FORBIDDEN + error.args[0].partition(FORBIDDEN)[2]
+                return _End(why, code=keeper.CANNOT_RUN, refused=True, remedy="")
+            partly_loaded = isinstance(error, PartlyLoadedError)
+            return _End(error.args[0], refused=True, remedy=error.remedy, partly_loaded=partly_loaded)
         self._choice.came_up(lease, files)
+        self._has_come_up = True
         await self._note_served()  # a newer version may take the engine down again at once
         await release(holds)
         if problem := self._updater.loader.plugin_problem:
-            remedy = "install patchswarm in the engine's environment"
+            remedy = "use a supported release of the engine, with patchswarm in its environment"
             _log.warning("every update will be a full reload", reason=problem, remedy=remedy)
         return await first(self._outdated(), self._hung())
 
