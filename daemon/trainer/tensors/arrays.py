@@ -161,6 +161,10 @@ class Reader:
         """Complete all deferred reads."""
         self._downloads.flush()
 
+    def start(self) -> Callable[[], None] | None:
+        """Begin all deferred reads. Return the function that completes them, or None if they are complete."""
+        return self._downloads.start()
+
     def read(self, name: str, tensor: Any, cast: Cast, sink: Sink) -> int:
         """Give `sink` the tensor's bytes in row-major order, each piece with its offset, and return their number.
 

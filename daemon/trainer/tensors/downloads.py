@@ -17,6 +17,8 @@ Sink = Callable[[int, memoryview], None]
 
 _Delivery = tuple[Sink, int, int, int]
 """A sink, the offset to pass to it, and the range of the buffer that holds its bytes."""
+_Arrival = tuple[Any, Any, list[_Delivery]]
+"""The event that follows a copy, its pinned buffer, and what that will hold."""
 
 
 class Downloads:
@@ -29,7 +31,7 @@ class Downloads:
         """The device and the stream that fill `_packed`."""
         self._packed: Any = None
         self._deliveries: list[_Delivery] = []
-        self._arriving: tuple[Any, Any, list[_Delivery]] | None = None
+        self._arriving: _Arrival | None = None
 
     def add(self, part: Any, sink: Sink, offset: int) -> None:
         """Queue a flat uint8 tensor. It may be overwritten as soon as this returns."""
@@ -56,6 +58,21 @@ class Downloads:
         self._receive()
         self._queue = self._packed = None
 
+    def start(self) -> Callable[[], None] | None:
+        """Begin the queued copies, and return the function that completes them, or None if none is left.
+
+        They get a pinned buffer of their own, so any number can be under way. Torch reuses it once that function is
+        dropped.
+        """
+        self._receive()
+        if self._deliveries and self._queue and self._queue[1] is not None and self._pinned != []:
+            size = self._deliveries[-1][3]
+            if pinned := _pin(size, 1):
+                arrival = self._copy(pinned[0])
+                return lambda: _complete(arrival)
+        self.flush()
+        return None
+
     def discard(self) -> None:
         """Drop the queued copies without calling their sinks."""
         arriving, self._arriving, self._deliveries = self._arriving, None, []
@@ -66,40 +83,50 @@ class Downloads:
     def _send(self) -> None:
         torch = sys.modules["torch"]
         assert self._queue is not None
-        deliveries, self._deliveries = self._deliveries, []
-        packed, stream = self._packed[: deliveries[-1][3]], self._queue[1]
-        if stream is None or not (pinned := self._pinned_buffers()):
+        stream = self._queue[1]
+        if stream is not None and self._pinned is None:
+            self._pinned = _pin(self._buffer_bytes, 2)
+        if stream is None or not self._pinned:
+            deliveries, self._deliveries = self._deliveries, []
             with contextlib.nullcontext() if stream is None else torch.cuda.stream(stream):
-                _deliver(packed.cpu(), deliveries)
+                _deliver(self._packed[: deliveries[-1][3]].cpu(), deliveries)
             return
-        pinned.reverse()
-        with torch.cuda.stream(stream):
-            buffer = pinned[0][: packed.numel()].copy_(packed, non_blocking=True)
-        copied = torch.cuda.Event()
-        copied.record(stream)
+        self._pinned.reverse()
+        arrival = self._copy(self._pinned[0])
         try:
             self._receive()
         finally:
-            self._arriving = copied, buffer, deliveries
+            self._arriving = arrival
+
+    def _copy(self, pinned: Any) -> _Arrival:
+        torch = sys.modules["torch"]
+        assert self._queue is not None
+        deliveries, self._deliveries = self._deliveries, []
+        size, stream = deliveries[-1][3], self._queue[1]
+        with torch.cuda.stream(stream):
+            buffer = pinned[:size].copy_(self._packed[:size], non_blocking=True)
+        copied = torch.cuda.Event()
+        copied.record(stream)
+        return copied, buffer, deliveries
 
     def _receive(self) -> None:
         arriving, self._arriving = self._arriving, None
         if arriving is not None:
-            arriving[0].synchronize()
-            _deliver(*arriving[1:])
+            _complete(arriving)
 
-    def _pinned_buffers(self) -> list[Any]:
-        if self._pinned is None:
-            torch = sys.modules["torch"]
-            try:
-                with torch.inference_mode(False):  # a later publish outside it could not write to an inference tensor
-                    size = self._buffer_bytes
-                    self._pinned = [
-                        torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True) for _ in range(2)
-                    ]
-            except RuntimeError:  # little memory may be locked here: pageable copies are slower, not wrong
-                self._pinned = []
-        return self._pinned
+
+def _pin(size_bytes: int, count: int) -> list[Any]:
+    torch = sys.modules["torch"]
+    try:
+        with torch.inference_mode(False):  # a later publish outside it could not write to an inference tensor
+            return [torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True) for _ in range(count)]
+    except RuntimeError:  # little memory may be locked here: pageable copies are slower, not wrong
+        return []
+
+
+def _complete(arrival: _Arrival) -> None:
+    arrival[0].synchronize()
+    _deliver(*arrival[1:])
 
 
 def _deliver(buffer: Any, deliveries: list[_Delivery]) -> None:

@@ -1,4 +1,7 @@
-"""Publish one process's tensors without staging them: the daemon asks for byte ranges as it encodes."""
+"""Publish one process's tensors without staging them: the daemon asks for byte ranges as it encodes.
+
+Each of the daemon's threads reads consecutive blocks. While it encodes one, the next is on its way from the device.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import contextlib
 import itertools
 from bisect import bisect_right
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
@@ -22,6 +26,8 @@ from .messages import Done, Progress, Publish
 from .ranges import copy_range
 
 _IDLE_BYTES: Final = 256 * 1024 * 1024
+_MAX_AHEAD: Final = 32
+"""The most blocks that are copied before the daemon asks for them. Each holds pinned memory."""
 
 
 def _whole(tensor: Any) -> Any:
@@ -92,6 +98,41 @@ def _cost(tensor: Any) -> int:
     )
 
 
+@dataclass(slots=True)
+class _Block:
+    """A range of a file on its way to `out`, which is known only once the daemon has asked for the range."""
+
+    out: memoryview | None = None
+    early: list[tuple[int, bytes]] = field(default_factory=list)
+    """The pieces that came before that, such as a header, with their offsets."""
+
+    def put(self, at: int, data: bytes | memoryview) -> None:
+        if self.out is None:
+            self.early.append((at, bytes(data)))
+        else:
+            self.out[at : at + len(data)] = data
+
+    def send_to(self, out: memoryview) -> None:
+        self.out = out
+        for piece in self.early:
+            self.put(*piece)
+
+
+@dataclass(frozen=True, slots=True)
+class _Window:
+    """The part of a block that one tensor fills."""
+
+    block: _Block
+    at: int
+    size: int
+
+    def __len__(self) -> int:
+        return self.size
+
+    def __setitem__(self, where: slice, data: memoryview, /) -> None:
+        self.block.put(self.at + (where.start or 0), data)
+
+
 class DirectCheckpoint:
     """The files of an export, readable at any offset. The tensors must not change while it is in use."""
 
@@ -103,23 +144,47 @@ class DirectCheckpoint:
         self._outputs = _Outputs(export, reader)
         self._contents = {**export.side_files, **planned.generated}
         self._ends = [list(itertools.accumulate(each.size for each in file.regions)) for file in self.layout.files]
+        self._ahead: dict[tuple[int, int, int], tuple[_Block, Callable[[], None] | None]] = {}
+        """The blocks that nobody has asked for yet, by file, offset and size, and what completes each."""
+        self._begun: set[tuple[int, int]] = set()
+        """Where the reads of this pass have started. One thread's blocks end where another's began."""
 
     def read_into(self, number: int, offset: int, out: memoryview) -> None:
         """Fill `out` with bytes of the layout's file `number`."""
-        with self._reader.batch():
-            self._queue(number, offset, out)
+        if ahead := self._ahead.pop((number, offset, len(out)), None):
+            block, complete = ahead
+            block.send_to(out)
+        else:
+            if (number, offset) in self._begun:  # the daemon makes another pass
+                self._begun = {key[:2] for key in self._ahead}
+            complete = self._begin(number, offset, len(out), _Block(out))
+        if complete is not None:
+            self._read_ahead(number, offset + len(out))
+            complete()
 
-    def _queue(self, number: int, offset: int, out: memoryview) -> None:
-        file, ends = self.layout.files[number], self._ends[number]
-        while len(out):
-            index = bisect_right(ends, offset)
-            region, size = file.regions[index], min(len(out), ends[index] - offset)
-            if region.role is Role.TENSOR:
-                tensor, within = self._outputs.take(region.name, size), offset - (ends[index] - region.size)
-                copy_range(self._reader, region.name, tensor, self._specs[region.name], within, out[:size])
-            else:
-                out[:size] = self._contents[file.path][offset : offset + size]
-            offset, out = offset + size, out[size:]
+    def _read_ahead(self, number: int, offset: int) -> None:
+        size = min(BATCH_BYTES, self._ends[number][-1] - offset)
+        is_block = size > 0 and offset % BATCH_BYTES == 0
+        if is_block and (number, offset) not in self._begun and len(self._ahead) < _MAX_AHEAD:
+            block = _Block()
+            self._ahead[number, offset, size] = block, self._begin(number, offset, size, block)
+
+    def _begin(self, number: int, start: int, size_bytes: int, block: _Block) -> Callable[[], None] | None:
+        """Start to fill a block. Return the function that waits for the device, or None if the block is complete."""
+        file, ends, offset, end = self.layout.files[number], self._ends[number], start, start + size_bytes
+        self._begun.add((number, start))
+        with self._reader.batch():
+            while offset < end:
+                index = bisect_right(ends, offset)
+                region, size = file.regions[index], min(end, ends[index]) - offset
+                if region.role is Role.TENSOR:
+                    tensor, within = self._outputs.take(region.name, size), offset - (ends[index] - region.size)
+                    window = _Window(block, offset - start, size)
+                    copy_range(self._reader, region.name, tensor, self._specs[region.name], within, window)
+                else:
+                    block.put(offset - start, self._contents[file.path][offset : offset + size])
+                offset += size
+            return self._reader.start()
 
     def publish(
         self,

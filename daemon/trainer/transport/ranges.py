@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from math import prod
-from typing import Any
+from typing import Any, Protocol
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
 from ..tensors.arrays import Cast, Raw, Reader, Spec
 
 
-def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: memoryview) -> None:
+class Buffer(Protocol):
+    """A memoryview, or something that passes bytes on to one."""
+
+    def __len__(self) -> int: ...
+
+    def __setitem__(self, where: slice, data: memoryview, /) -> None: ...
+
+
+def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: Buffer) -> None:
     """Fill `out` with the tensor's row-major bytes from `offset`, counted after the cast to `spec.dtype`.
 
     Inside `reader.batch`, `out` is complete only after a flush. Raises BadTensorError if the tensor is too short.
