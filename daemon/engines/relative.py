@@ -26,7 +26,9 @@ from .checks.ledger import Ledger
 from .kept import KeptCopy
 from .placement.layout import Checkpoint, powers_of_two
 from .placement.parameter_patcher import Elements, Patcher, WeightMap
-from .placement.readback import Batch, Cursor, Form, Readback, Sums, sources_of
+from .placement.readback import Batch, Form, Readback, sources_of
+from .placement.sums.plan import Sums
+from .placement.sums.sweep import Cursor
 from .placement.tracing import Indices
 from .plugin_protocol import Bucket, Reply
 
@@ -79,11 +81,12 @@ class RelativeMap:
             own = iter(weights.parameters([name for name in wanted if name not in kept.parameters]))
             return [kept.parameters[name] if name in kept.parameters else next(own) for name in wanted]
 
-        self.copier = Patcher(kept.placements, formats, dtypes, parameters)
+        self.copier = Patcher(kept.placements, formats, dtypes, parameters, weights.devices)
         """Writes an absolute delta to the kept copy."""
-        self.fed = Patcher({n: each for n, each in weights.direct.items() if n in names}, formats, dtypes, parameters)
+        fed = {name: each for name, each in weights.direct.items() if name in names}
+        self.fed = Patcher(fed, formats, dtypes, parameters, weights.devices)
         """Writes and compares the direct tensors that are kept."""
-        self.readback = Readback(sources, formats, dtypes, parameters)
+        self.readback = Readback(sources, formats, dtypes, parameters, weights.devices)
         self.ledger = Ledger(self.readback.table)
         self.feeds = np.array([name in self.fed.table.tensors for name in sources], bool)
         """For each tensor of the readback, whether `fed` has it."""
@@ -93,9 +96,7 @@ class RelativeMap:
 
     def _warm_up(self) -> None:
         from ...protocol.codec.decode.stepping import take_steps  # brings numba
-        from .placement import sum_kernels
 
-        sum_kernels.warm_up()
         take_steps(np.empty((0, 8), np.int64))
         _ = self.fed.verifier
 
@@ -178,7 +179,7 @@ class Stepping:
         if not self._cursor.coordinate:
             return
         readback = self._map.readback
-        for at in np.flatnonzero(batch.rows == readback.order[self._cursor.place]).tolist():
+        for at in np.flatnonzero(batch.rows == readback.sweep.order[self._cursor.place]).tolist():
             own = np.arange(batch.ends[at - 1] if at else 0, batch.ends[at])
             own = own[readback.is_summed(self._cursor, batch.indices[own])]
             self._before_cursor += stepped(int(batch.kinds[at]), batch.indices[own], batch.steps[own], old[own])[1]
@@ -234,12 +235,12 @@ class SumPass:
             if time.monotonic() >= until_s and self.cursor != self._end:
                 break
         known = np.zeros(self._sums.size, bool)
-        known[readback.order[: self.cursor.place]] = True
+        known[readback.sweep.order[: self.cursor.place]] = True
         mismatched.update(relative.ledger.mismatched(self._sums, self._signed, known))
         return Reply(
             pending=pending,
-            compared=readback.units_before(self.cursor),
-            elements=readback.units_before(self._end),
+            compared=readback.sweep.units_before(self.cursor),
+            elements=readback.sweep.units_before(self._end),
             checked=len(relative.weights.direct),
             repacked=len(relative.weights.repacked),
             mismatched=tuple(sorted(mismatched)[:_MAX_NAMED]),
@@ -248,7 +249,7 @@ class SumPass:
 
     def move(self, movement: Movement) -> None:
         """Move the sums so far, and the signed ones, to the version that was just written."""
-        order, place = self._map.readback.order, self.cursor.place
+        order, place = self._map.readback.sweep.order, self.cursor.place
         self._signed += movement.signed
         self._sums[order[:place]] += movement.rows[order[:place]]
         if self.cursor.coordinate and self.cursor == movement.cursor:

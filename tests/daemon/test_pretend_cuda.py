@@ -11,6 +11,7 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 import msgspec
+import numpy as np
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
 from daemon.single import head_of
 from safetensors.torch import load_file
@@ -21,7 +22,7 @@ from daemon.engines import test_repacking as repacking
 from patchswarm import Client, Publisher, apply_delta
 from patchswarm.daemon.compat.sharded import holdings_of
 from patchswarm.daemon.compat.weight_map import WeightMapMembers
-from patchswarm.daemon.engines.placement import device_memory
+from patchswarm.daemon.engines.placement.device_memory import Memory
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.errors import BadInputError
@@ -73,6 +74,38 @@ def test_the_device_refuses_mixed_operands_and_reads_that_come_too_early(cuda):
     assert (pinned.tolist(), traffic.downloads, traffic.uploads) == ([1] * 4, 2, 0)
 
 
+def test_no_access_may_leave_its_allocation(cuda):
+    tensors = [cuda.adopt(torch.from_numpy(each)) for each in np.arange(32, dtype=np.uint8).reshape(4, 8)]
+    del tensors[2]
+    (span,) = Memory(tensors, {tensors[0].device}).spans
+    assert span.index_select(0, torch.tensor([7, 8, 31]).cuda()).tolist() == [7, 8, 31]
+    assert span[8:16].cpu().tolist() == list(range(8, 16))
+    for access in span[7:9].cpu, span[7:9].clone, lambda: span.index_select(0, torch.tensor([16]).cuda()):
+        with pytest.raises(RuntimeError, match="not inside one allocation"):
+            access()
+
+
+def test_each_device_has_its_own_tensors_and_stream(cuda):
+    with torch.cuda.device(1):
+        second = torch.ones(4, device="cuda")
+    with pytest.raises(RuntimeError, match="cuda:0 and cuda:1"):
+        second.add(second.cuda())
+    pinned = second.to("cpu", non_blocking=True)
+    torch.cuda.synchronize()
+    with pytest.raises(RuntimeError, match="before its non-blocking copy"):
+        pinned.numpy()
+    torch.cuda.current_stream(second.device).synchronize()
+    assert pinned.tolist() == [1] * 4
+
+
+def test_only_listed_operations_and_dtypes_run(cuda):
+    for dtype, operation in (torch.int64, torch.mm), (torch.uint64, torch.mul), (torch.float32, torch.kron):
+        host = torch.ones(2, 2, dtype=dtype)
+        operation(host, host)
+        with pytest.raises(NotImplementedError):
+            operation(host.cuda(), host.cuda())
+
+
 @pytest.mark.parametrize("can_pin", [True, False])
 def test_a_reader_packs_tensors_that_their_owner_reuses_at_once(cuda, can_pin):
     cuda.can_pin, reader, sizes, found = can_pin, Reader(16), [3, 0, 16, 1, 50, 2], {}
@@ -96,7 +129,7 @@ WAYS = {
 async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(client, cuda, root, way):
     def transfers(count):
         publisher = Publisher(f"s{count}", client=client, staging=root / "staging")
-        state = {f"w{number}": torch.randn(8, 512 // count).cuda().t() for number in range(count)}
+        state = {f"w{number}": torch.randn(8, 512 // count).cuda(1).t() for number in range(count)}
         with torch.inference_mode():  # what this allocates must be usable outside it
             WAYS[way](publisher, state, dtype="float16")
         state["w0"] += 1
@@ -118,7 +151,7 @@ async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, roo
         model = hf_models.load(hf_models.save_base(root / f"base{layers}", "mixtral", num_hidden_layers=layers))
         Publisher(f"host{layers}", client=client).publish_model(model, fp8_block=8)
         publisher = Publisher(f"device{layers}", client=client)
-        publisher.publish_model(model.cuda(), fp8_block=8)
+        publisher.publish_model(model.cuda(1), fp8_block=8)
         assert published(client, f"device{layers}") == published(client, f"host{layers}")
         hf_models.step(model)
         with cuda.counting() as traffic:
@@ -140,7 +173,7 @@ def test_a_rank_of_a_sharded_publish_makes_one_transfer_for_each_batch(cuda):
         Sender(channel, plan, reader, None).send(next(iter(Mode)), holdings, export.specs, {})
         return samples_of(Parts(export), reader), filled
 
-    there = {name: each.cuda() for name, each in state.items()}
+    there = {name: each.cuda(1) for name, each in state.items()}
     with cuda.counting() as traffic:
         assert sent(there) == sent(state)
     assert traffic.transfers == 2
@@ -154,7 +187,10 @@ def test_apply_delta_makes_four_transfers(cuda, dim):
     def shard(tensors):
         return {name: each.chunk(2, dim)[1] for name, each in as_torch(tensors).items() if "F4" not in name}
 
-    held, delta = {name: each.cuda().t().contiguous().t() for name, each in shard(old).items()}, delta_between(old, new)
+    held, delta = (
+        {name: each.cuda(1).t().contiguous().t() for name, each in shard(old).items()},
+        delta_between(old, new),
+    )
     options = {"rank": 1, "world": 2, "shard_dims": dims, "base": as_numpy(old), "ignore_missing": True}
     with cuda.counting() as traffic:
         written = apply_delta(held, delta, **options)
@@ -207,11 +243,9 @@ class Rank:
         return self.send(command)
 
 
-async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(client, cuda, root, monkeypatch):
-    monkeypatch.setattr(device_memory, "_DOWNLOAD_BYTES", 100)
-
+async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(client, cuda, root):
     def update():
-        rank, versions = Rank(Model(1, checkpoint(9)).cuda(), client, root, "s"), [checkpoint(n) for n in range(3)]
+        rank, versions = Rank(Model(1, checkpoint(9)).cuda(1), client, root, "s"), [checkpoint(n) for n in range(3)]
         rank.stage(versions[0])
         for tensors, check in zip(versions[1:], (True, False), strict=True):
             reload = rank.stage(tensors).repacked > 0
@@ -228,7 +262,7 @@ async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(clien
 def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, layout):
     dtype, convert = repacking.MOVES[layout]
     old, new = repacking.checkpoint(0, dtype), repacking.checkpoint(1, dtype)
-    engine = repacking.Engine(convert, old).cuda()
+    engine = repacking.Engine(convert, old).cuda(1)
     weights = WeightMap(engine, old, engine)
     assert (weights.calibrate(old), weights.repacked) == ([], set())
     assert weights.verify(new).mismatched
@@ -254,7 +288,7 @@ async def test_a_pause_takes_as_many_transfers_and_python_calls_for_many_tensors
         assert all(torch.equal(each.weight.cpu(), new[str(n)][:, 4:]) for n, each in enumerate(rank.worker.model))
         with cuda.counting() as verification:
             assert rank.send(Verify(rank.path)).mismatched == ()
-        assert (staging.transfers, verification.downloaded_bytes) == (0, 32 * count * (device == "cuda"))
+        assert (staging.transfers, verification.downloaded_bytes) == (0, 8 * count * (device == "cuda"))
         return pause.transfers, verification.transfers, len(calls)
 
     few, many = [await asyncio.to_thread(costs, count) for count in (2, 100)]

@@ -8,6 +8,7 @@ from typing import Final
 
 from ..placement.layout import Checkpoint
 from ..placement.parameter_patcher import WeightMap
+from ..placement.verification import THREADS
 from ..plugin_protocol import Reply
 
 SLICE_S: Final = 0.05
@@ -32,7 +33,7 @@ class Comparison:
         mismatched: set[str] = set()
         until_s = time.monotonic() + (SLICE_S if sliced else math.inf)
         while not self._done:
-            step = weights.verify(checkpoint, self._cursor, STEP_ELEMENTS)
+            step = weights.verify(checkpoint, self._cursor, STEP_ELEMENTS * THREADS)
             mismatched.update(step.mismatched)
             self._cursor, self._total, self._done = step.cursor, step.total, not step.cursor
             self._compared += step.elements

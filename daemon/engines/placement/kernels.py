@@ -1,7 +1,7 @@
-"""Map, write and compare the elements of many placements in compiled loops, without the GIL.
+"""Map, write and read the elements of many placements in compiled loops, without the GIL.
 
-An address is an integer that points to host memory. No kernel checks bounds: the callers in `table`, `verification`
-and `parameter_patcher` do, and keep the memory alive. Tables are int64 arrays, and ranges exclude their end. A row of
+An address is an integer that points to host memory. No kernel checks bounds: the callers in `table` and
+`parameter_patcher` do, and keep the memory alive. Tables are int64 arrays, and ranges exclude their end. A row of
 `axes` is always a source stride, a size and a target stride.
 """
 
@@ -138,112 +138,9 @@ def gather(addresses: Any, width: Any, out: Any) -> None:
         out[k] = _load(addresses[k], width)
 
 
-@leaf_kernel
-def _tile_offsets(axes: Any, first: Any, end: Any, tile: Any) -> Any:
-    """Return the source and target offsets of a tile, which is numbered in row-major order over `axes[first:end]`."""
-    source = target = 0
-    for axis in range(end - 1, first - 1, -1):
-        tile, coordinate = divmod(tile, axes[axis, 1])
-        source += coordinate * axes[axis, 0]
-        target += coordinate * axes[axis, 2]
-    return source, target
-
-
-@leaf_kernel
-def reach(work: Any, plans: Any, axes: Any, out: Any) -> None:
-    """Compute the range of tile offsets of each row of `work`, which tells the caller what `compare` will read.
-
-    The tables are those of `compare`, but the addresses in `work` are not used. A row of `out` gets the lowest and the
-    highest source offset of a tile in bytes, then the lowest and the highest target offset in nibbles.
-    """
-    for row in range(work.shape[0]):
-        plan = work[row, 2]
-        low_source = low_target = 1 << 62
-        high_source = high_target = 0
-        for tile in range(work[row, 3], work[row, 4]):
-            source, target = _tile_offsets(axes, plans[plan, 0], plans[plan, 1], tile)
-            low_source, high_source = min(low_source, source), max(high_source, source)
-            low_target, high_target = min(low_target, target), max(high_target, target)
-        out[row, 0], out[row, 1], out[row, 2], out[row, 3] = low_source, high_source, low_target, high_target
-
-
-@leaf_kernel
-def _runs_differ(source: Any, target: Any, sources: Any, targets: Any, run: Any) -> Any:
-    """Return whether any pair of runs differs.
-
-    For each k, the addresses `source + sources[k]` and `target + targets[k]` must point to `run` readable bytes.
-    """
-    bits = 0
-    if run == 1:
-        for k in range(sources.size):
-            bits |= _load(source + sources[k], 1) ^ _load(target + targets[k], 1)
-    elif run == 2:
-        for k in range(sources.size):
-            bits |= _load(source + sources[k], 2) ^ _load(target + targets[k], 2)
-    elif run == 4:
-        for k in range(sources.size):
-            bits |= _load(source + sources[k], 4) ^ _load(target + targets[k], 4)
-    elif run == 8:
-        for k in range(sources.size):
-            bits |= _load(source + sources[k], 8) ^ _load(target + targets[k], 8)
-    else:
-        for k in range(sources.size):
-            left, right = source + sources[k], target + targets[k]
-            for word in range(run >> 3):
-                bits |= _load(left + 8 * word, 8) ^ _load(right + 8 * word, 8)
-            for byte in range(run & ~7, run):
-                bits |= _load(left + byte, 1) ^ _load(right + byte, 1)
-    return bits != 0
-
-
-@leaf_kernel
-def _fields_differ(source: Any, nibble: Any, sources: Any, targets: Any, width: Any, shift: Any, size: Any) -> Any:
-    """Return whether any target differs from its field of the source: the `size` bits from `shift` up.
-
-    For each k, `source + sources[k]` must point to an element of `width` bytes, and `nibble + targets[k]`, an address
-    in nibbles, to `size` bits.
-    """
-    bits = 0
-    if width == 1 and size == 4:
-        for k in range(sources.size):
-            at = nibble + targets[k]
-            bits |= (_load(source + sources[k], 1) >> shift) ^ (_load(at >> 1, 1) >> 4 * (at & 1))
-    else:
-        for k in range(sources.size):
-            at = nibble + targets[k]
-            bits |= (_load(source + sources[k], width) >> shift) ^ (_load(at >> 1, (size + 7) >> 3) >> 4 * (at & 1))
-    return bits & ((1 << size) - 1) != 0
-
-
-@kernel
-def compare(work: Any, plans: Any, axes: Any, sources: Any, targets: Any, differs: Any) -> None:
-    """Compare tiles of checkpoint tensors with the parameters, and set `differs` for each row with a mismatch.
-
-    A row of `work` is one placement: its source address, its target address in nibbles (twice the byte address), its
-    row of `plans`, and a range of tiles. From both addresses, every tile in that range must be readable.
-
-    A row of `plans` is a range of `axes` that enumerates the tiles, a range of `sources` and `targets` with the offsets
-    inside a tile, the length of a run in bytes, the width of a source element in bytes, and a field's shift and bits.
-    A run length of 0 means that the target holds only that field of each element, and that `targets` counts nibbles.
-    """
-    for row in range(work.shape[0]):
-        plan = work[row, 2]
-        run, width, shift, size = plans[plan, 4], plans[plan, 5], plans[plan, 6], plans[plan, 7]
-        left, right = sources[plans[plan, 2] : plans[plan, 3]], targets[plans[plan, 2] : plans[plan, 3]]
-        for tile in range(work[row, 3], work[row, 4]):
-            source, nibble = _tile_offsets(axes, plans[plan, 0], plans[plan, 1], tile)
-            source, nibble = source + work[row, 0], nibble + work[row, 1]
-            if run:
-                differs[row] |= _runs_differ(source, nibble >> 1, left, right, run)
-            else:
-                differs[row] |= _fields_differ(source, nibble, left, right, width, shift, size)
-
-
 def warm_up() -> None:
     """Compile or load the kernels now. Compiling takes seconds, which must not fall into a pause."""
     table, vector = np.zeros((0, 8), np.int64), np.zeros(2, np.int64)
     locate(table, table, table, vector, vector, vector, vector, vector)
     scatter(0, 1, vector[:0], 0)
     gather(vector[:0], 1, vector)
-    reach(table, table, table, table)
-    compare(table, table, table, vector, vector, np.zeros(0, bool))

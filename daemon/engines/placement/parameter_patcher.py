@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from ...client.delta import Delta
 from ..checkpoint import Format, describe, formats_of
 from .device_memory import Memory
+from .devices import Devices
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import Kind, PlacementTable
@@ -161,15 +162,17 @@ class Patcher:
         sources: Mapping[str, Format],
         dtypes: Mapping[str, torch.dtype],
         parameters: Callable[[list[str]], list[torch.Tensor]],
+        devices: Devices,
     ) -> None:
         self.table = PlacementTable(direct, sources, dtypes)
-        self._parameters = parameters
+        self.memory = partial(devices.memory, self.table, parameters)  # a method would tie the verifier into a cycle
+        self._devices = devices
         self._sampler = np.random.default_rng()
 
     @cached_property
     def verifier(self) -> Verifier:
         """Compares these placements with a checkpoint."""
-        return Verifier(self.table, self._parameters)
+        return Verifier(self.table, self.memory, self._devices)
 
     def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
         """Like the table's `changed_rows`. Raises ValueError if the delta has other dtypes or shapes than the table."""
@@ -204,10 +207,8 @@ class Patcher:
         return self.expect(checkpoint, rows, ordinals.reshape(rows.size, SAMPLE_ELEMENTS))
 
     def groups(self, rows: Indices) -> Iterator[Group]:
-        """Look up the current addresses of the rows' parameters, and group the rows by device and kind."""
-        table = self.table
-        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
-        memory = Memory(self._parameters([table.parameters[number] for number in numbers.tolist()]))
+        """Group rows by their current span and their kind."""
+        table, (memory, owners) = self.table, self.memory(rows)
         keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
         for key in np.unique(keys).tolist():
             members, kind = np.flatnonzero(keys == key), table.kinds[key % len(table.kinds)]
@@ -243,6 +244,22 @@ class WeightMap(Layout):
         self.source_formats = formats_of(checkpoint)
         self._compiled: tuple[int, Patcher] | None = None
         """The patcher for one revision of the layout."""
+        self.devices = Devices()
+        self._test_devices()
+
+    def calibrate(self, checkpoint: Checkpoint) -> list[str]:
+        """Like `Layout.calibrate`. It also tests a device that was too full for that before."""
+        self._test_devices()
+        return super().calibrate(checkpoint)
+
+    def _test_devices(self) -> None:
+        loaded, held = self.trace.sources, model_tensors(self._model).items()
+        self.devices.test({name: each for name, each in held if name in loaded or isinstance(each, torch.nn.Parameter)})
+
+    @property
+    def device_path(self) -> str:
+        """How this rank sums and addresses its parameters, such as "cuda: Triton sums, flat view"."""
+        return str(self.devices)
 
     def probe_again(self) -> bool:
         """Repeat the probes that ran out of memory, and return whether any worked. If so, `calibrate` must follow."""
@@ -253,6 +270,8 @@ class WeightMap(Layout):
             repacker.learned, repacker.starved = {kind: each for kind, each in repacker.learned.items() if each}, False
         worked = self._learn(modules)
         self._requantized -= self._repackings.keys()
+        if not worked and self.starved != modules and self._causes:
+            self._classify()  # the cause is no longer a lack of memory
         return worked
 
     def _learn(self, modules: Iterable[str]) -> bool:
@@ -262,15 +281,13 @@ class WeightMap(Layout):
             self.starved |= wanted - self._repackings.keys()
         return worked
 
-    def _warn(self) -> None:
-        if not self.starved:  # otherwise the probe has named the true cause
-            super()._warn()
-
     def compile(self) -> None:
         """Build the tables and compile the kernels ahead of the first update. This does not touch the model."""
         from . import kernels  # brings numba
+        from .sums import numba_kernel
 
         kernels.warm_up()
+        numba_kernel.warm_up()
         _ = self._current().verifier
 
     def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
@@ -296,6 +313,13 @@ class WeightMap(Layout):
         A cursor stays valid as long as the same tensors are direct.
         """
         return self._current().verifier.verify(checkpoint, cursor, max_elements)
+
+    def snapshot(self, checkpoint: Checkpoint) -> Callable[[], tuple[str, ...]]:
+        """Sum all direct tensors now, and return a function that names those that differed from a checkpoint.
+
+        That function does not touch the model, so it may run in another thread while the weights change.
+        """
+        return self._current().verifier.snapshot(checkpoint)
 
     def parameters(self, names: list[str]) -> list[torch.Tensor]:
         """Return many parameters as `parameter` does, with one look-up for each module."""
@@ -325,7 +349,7 @@ class WeightMap(Layout):
             dtypes = {name: each[0] for name, each in self.formats.items()}
             compiled = self._compiled = (
                 self.revision,
-                Patcher(self.direct, self.source_formats, dtypes, self.parameters),
+                Patcher(self.direct, self.source_formats, dtypes, self.parameters, self.devices),
             )
         return compiled[1]
 

@@ -11,7 +11,6 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from math import prod
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -20,20 +19,21 @@ from numpy.typing import NDArray
 
 from ...client.delta import Delta
 from ..checkpoint import Format
-from .device_memory import Memory, on_host
+from .devices import Devices
 from .parameter_patcher import Elements, Group, Patcher
+from .sums.plan import Plan, Plans, by_target
+from .sums.plan import Sums as Sums
+from .sums.sweep import Cursor as Cursor
+from .sums.sweep import Sweep
+from .sums.torch_kernel import narrowed
 from .table import Kind, offsets
-from .tracing import INTEGERS, Axis, Indices, Placement, as_integers
-
-Sums = NDArray[np.uint64]
+from .tracing import Axis, Indices, Placement
 
 _FLOATS: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 _SMALL_FLOATS: Final = frozenset({torch.float8_e4m3fn, torch.float8_e5m2})
 _WHOLE_NUMBERS: Final = frozenset({torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64})
 _SPOILER: Final = 0x5A5A5A5A5A5A5A5A
 """It changes every nibble, and therefore every element of a packed value."""
-_ROW_COST: Final = 1 << 13
-"""A step of summing has at most one row for this many of its elements, because each has a fixed cost."""
 
 
 class Form(NamedTuple):
@@ -51,20 +51,13 @@ class Form(NamedTuple):
 Source = tuple[Placement, Form]
 
 
-class Cursor(NamedTuple):
-    """How far summing has come: a position in `Readback.order`, and a coordinate on that row's longest stride."""
-
-    place: int = 0
-    coordinate: int = 0
-
-
 def sources_of(placements: Sequence[Placement], dtype: torch.dtype, dtypes: Mapping[str, torch.dtype]) -> list[Source]:
     """Return where a tensor of this dtype can be read back, or [] if any of its placements loses bits."""
     found: list[Source] = []
     split: dict[tuple[Any, ...], dict[int, list[Placement]]] = {}
     for each in placements:
         field = each.field
-        if not _is_exact(dtype, field.dtype if field else dtypes[each.parameter]):
+        if (field and field.fnuz) or not _is_exact(dtype, field.dtype if field else dtypes[each.parameter]):
             return []
         if field and field.bits != 8 * field.dtype.itemsize:
             key = field.bits, each.parameter, each.source_offset, each.axes, each.copies
@@ -96,15 +89,13 @@ def _stored(kind: Kind) -> torch.dtype:
     return kind.field.dtype if kind.field else kind.target
 
 
-def _narrowed(held: torch.Tensor, kind: Kind) -> NDArray[Any]:
-    """Undo a widening cast on the host. `held` are the stored bits, and the result is unsigned."""
-    stored, unsigned = _stored(kind), f"u{kind.source.itemsize}"
-    if (kind.source, stored) == (torch.bfloat16, torch.float32):  # a cast would drop NaN payloads
-        values, wrong = (held >> 16).to(torch.int16), held & 0xFFFF != 0
-    else:
-        values = held.view(stored).to(kind.source)
-        wrong = as_integers(values.to(stored)) != held
-    return _spoiled(as_integers(values).numpy().view(unsigned), wrong.numpy())
+def _plan(axes: Sequence[Axis], kind: Kind, form: Form) -> Plan:
+    nibbles, width, cast = kind.bits // 4, min(kind.bits, 8 * kind.source.itemsize), (kind.source, _stored(kind))
+    places = tuple((form.offsets * nibbles).ravel().tolist())
+    plan = Plan(by_target(axes, nibbles), kind.bits, width, offsets=places, fields=len(form.fields))
+    if cast == (torch.bfloat16, torch.float32):
+        return plan._replace(shift=16, zeros=0xFFFF)
+    return plan._replace(widened=cast) if width < kind.bits else plan
 
 
 def _spoiled(values: NDArray[Any], wrong: NDArray[np.bool_]) -> NDArray[Any]:
@@ -142,7 +133,8 @@ class Batch:
         assert self.held is not None
         kind = self.group.kind
         if _stored(kind).itemsize > kind.source.itemsize:
-            parts = _narrowed(self.held, kind)
+            values, wrong = narrowed(self.held, kind.source, _stored(kind))
+            parts = _spoiled(values.numpy().view(f"u{kind.source.itemsize}"), wrong.numpy())
         else:
             parts = self.held.numpy().view(f"u{self.held.element_size()}")
         if self.form == Form():
@@ -189,34 +181,22 @@ class Readback:
         formats: Mapping[str, Format],
         dtypes: Mapping[str, torch.dtype],
         parameters: Callable[[list[str]], list[torch.Tensor]],
+        devices: Devices,
     ) -> None:
         firsts = {name: [placement for placement, _ in each] for name, each in sources.items()}
-        self._patcher = Patcher(firsts, formats, dtypes, parameters)
-        self._parameters = parameters
+        self._patcher = Patcher(firsts, formats, dtypes, parameters, devices)
+        self._devices = devices
         self.table = table = self._patcher.table
         forms: dict[Form, int] = {}
         numbers = [forms.setdefault(form, len(forms)) for each in sources.values() for _, form in each]
         self._forms, self._form = list(forms), np.array(numbers, np.int64)
-        self.order = np.lexsort((table.target_offset, table.parameter))
-        """The rows in the order in which they are summed."""
         pairs, self._plan = np.unique(table.shape * len(forms) + self._form, return_inverse=True)
-        plans, columns = [], []
-        axes: list[Axis] = []
-        places: list[int] = []
-        for pair in pairs.tolist():
-            shape, form = table.shapes[pair // len(forms)], self._forms[pair % len(forms)]
-            kind, own = table.kinds[shape.kind], form.offsets.ravel()
-            outer, *rest = _by_target(shape.axes)
-            ranges = len(axes), len(axes) + 1 + len(rest), len(places), len(places) + own.size
-            plans.append((*ranges, len(form.fields), min(kind.bits, 8 * kind.source.itemsize)))
-            axes += [outer, *rest]
-            places += own.tolist()
-            reach = own.max() + 1 + sum((axis.size - 1) * axis.target_stride for axis in rest)
-            layer = own.size * prod(axis.size for axis in rest)
-            columns.append((outer.size, outer.target_stride, own.min(), reach, layer, kind.bits // 4))
-        self._tables = np.array(plans, np.int64), np.array(axes, np.int64), np.array(places, np.int64)
-        self._length, self._stride, self._low, self._high, self._layer, self._nibbles = np.array(columns, np.int64).T
-        self._first_unit = np.r_[0, np.cumsum((self._length * self._layer)[self._plan[self.order]])]
+        alike = [(table.shapes[pair // len(forms)], self._forms[pair % len(forms)]) for pair in pairs.tolist()]
+        self._plans = plans = Plans(_plan(shape.axes, table.kinds[shape.kind], form) for shape, form in alike)
+        columns = [(each.axes[0].size, each.layer * len(each.offsets), each.unit // 4) for each in plans.each]
+        lengths, layers, nibbles = np.array(columns, np.int64)[self._plan].T
+        self._addresses = table.target_offset * nibbles
+        self.sweep = Sweep(table, lengths, layers, devices.with_triton(table) & ~plans.widened[self._plan])
 
     def batches(self, delta: Delta) -> Iterator[Batch]:
         """Map a relative delta's changes to this rank's memory. This does not touch the parameters' values."""
@@ -241,69 +221,25 @@ class Readback:
 
     def is_summed(self, cursor: Cursor, indices: NDArray[Any]) -> NDArray[np.bool_]:
         """Return which of some checkpoint indices in the cursor's row lie before the cursor."""
-        row = self.order[cursor.place]
+        row = self.sweep.order[cursor.place]
         axes = self.table.shapes[self.table.shape[row]].axes
         rest, coordinates = indices - self.table.source_offset[row], {}
         for axis in axes:
             coordinates[axis], rest = np.divmod(rest, axis.source_stride)
-        before: NDArray[np.bool_] = coordinates[_by_target(axes)[0]] < cursor.coordinate
+        before: NDArray[np.bool_] = coordinates[by_target(axes)[0]] < cursor.coordinate
         return before
-
-    def units_before(self, cursor: Cursor) -> int:
-        """Return how many units lie before a cursor. The last cursor is `Cursor(len(order))`."""
-        layer = self._layer[self._plan[self.order[cursor.place]]] if cursor.coordinate else 0
-        return int(self._first_unit[cursor.place] + cursor.coordinate * layer)
 
     def add_sums(self, sums: Sums, bits: Indices, cursor: Cursor, max_units: int) -> Cursor:
         """Add the terms of about `max_units` from the cursor on to each row's sum, and return the next cursor.
 
         `bits` is the width of each row's elements in the sums, which is 4 for packed values.
         """
-        from . import sum_kernels  # brings numba
-
-        goal = self.units_before(cursor) + max(max_units, 1)
-        stop = min(int(self._first_unit.searchsorted(goal)), cursor.place + 1 + max_units // _ROW_COST, len(self.order))
-        places = np.arange(cursor.place, stop)
-        rows = self.order[places]
-        plans = self._plan[rows]
-        begin = np.where(places == cursor.place, cursor.coordinate, 0)
-        end = np.minimum(-((self._first_unit[places] - goal) // self._layer[plans]), self._length[plans])
-        addresses, _owners = self._download(rows, begin, end)
-        work = np.stack([addresses, self.table.source_offset[rows], plans, begin, end, bits[rows]], axis=1)
-        found = np.empty(rows.size, np.uint64)
-        sum_kernels.sum_placements(work, *self._tables, found)
-        sums[rows] += found
-        return Cursor(stop) if end[-1] == self._length[plans[-1]] else Cursor(stop - 1, int(end[-1]))
-
-    def _download(self, rows: Indices, begin: Indices, end: Indices) -> tuple[Indices, object]:
-        """Make ranges of the rows readable by the CPU. Return their addresses in nibbles, and the memory's owner."""
-        table, plans = self.table, self._plan[rows]
-        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
-        memory = Memory(self._parameters([table.parameters[number] for number in numbers.tolist()]))
-        size, stride = self._nibbles[plans], self._stride[plans]
-        nibbles = 2 * memory.offsets[owners] + table.target_offset[rows] * size
-        low = begin * stride + self._low[plans]
-        starts, ends = (nibbles + low * size) // 2, (nibbles + ((end - 1) * stride + self._high[plans]) * size + 1) // 2
-        widened = 4 * size > self._tables[0][plans, 5]
-        copies: list[object] = [memory]
-        for number, span in enumerate(memory.spans):
-            here = memory.span_of[owners] == number
-            addresses, copy = on_host(span, starts[here], ends[here])
-            nibbles[here] += 2 * (addresses - starts[here])
-            copies.append(copy)
-            for at in np.flatnonzero(here & widened).tolist():
-                kind, first = (
-                    table.kinds[table.kind[rows[at]]],
-                    (nibbles[at] + low[at] * size[at]) // 2 - copy.data_ptr(),
-                )
-                held = copy[first : first + ends[at] - starts[at]].clone().view(INTEGERS[kind.bits // 8])
-                copies.append(values := _narrowed(held, kind))
-                nibbles[at] = 2 * (values.ctypes.data - low[at] * values.itemsize)
-        return nibbles, copies
-
-
-def _by_target(axes: Sequence[Axis]) -> list[Axis]:
-    return sorted(axes, key=lambda axis: -axis.target_stride) or [Axis(1, 1, 1)]
+        stop = self.sweep.after(cursor, max_units)
+        rows, begin, end = self.sweep.ranges(cursor, stop)
+        where = self._addresses[rows], self.table.source_offset[rows], self._plan[rows]
+        work = np.stack([*where, begin, end, bits[rows], np.arange(rows.size)], axis=1)
+        sums[rows] += self._devices.sums(*self._patcher.memory(rows), work, self._plans, rows.size)
+        return stop
 
 
 def _words(body: NDArray[np.uint8], dtype: str) -> NDArray[Any]:

@@ -6,7 +6,8 @@ from typing import Any
 
 from numba import types
 
-from . import kernels, sum_kernels
+from . import kernels
+from .sums import numba_kernel
 
 
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
@@ -16,7 +17,5 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (kernels.locate, (table, table, table, *[vector] * 5)),
         (kernels.scatter, (number, number, vector, number)),
         (kernels.gather, (vector, number, vector)),
-        (kernels.reach, (table,) * 4),
-        (kernels.compare, (table, table, table, vector, vector, types.boolean[::1])),
-        (sum_kernels.sum_placements, (table, table, table, vector, types.uint64[::1])),
+        (numba_kernel.add_sums, (table, vector, types.uint64[::1])),
     ]

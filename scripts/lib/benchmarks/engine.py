@@ -26,7 +26,7 @@ from safetensors.torch import load_file
 from targets import Target, close
 from trainer import Tensor, write_safetensors
 
-from benchmarks import engine_cost
+from benchmarks import engine_cost, engine_device
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
 from patchswarm.daemon.client.delta import Delta
@@ -264,6 +264,17 @@ def inside(options: argparse.Namespace) -> int:
     return close({"models": document}, targets, options.json)
 
 
+def device(options: argparse.Namespace) -> int:
+    """Count what verification downloads."""
+    document = {name: engine_device.measure(layout) for name, layout in engine_device.LAYOUTS.items()}
+    table = Table("a rank's shard of 16 tensors", *document["BF16"], box=None)
+    for name, figures in document.items():
+        table.add_row(name, *(f"{value:,.0f}" for value in figures.values()))
+    Console(width=110).print(table)
+    targets = [each for name, figures in document.items() for each in engine_device.targets_of(name, figures)]
+    return close({"layouts": document}, targets, options.json)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench_engine", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
@@ -272,7 +283,10 @@ def main() -> int:
     parser.add_argument("--inside", action="store_true", help="measure the plugin's cost inside an engine instead")
     parser.add_argument("--only", choices=("many", "large"), help="with --inside, one of its two models")
     parser.add_argument("--scale", type=float, default=1, help="with --inside, the share of the models' layers")
+    parser.add_argument("--device", action="store_true", help="count what verification downloads instead")
     options = parser.parse_args()
+    if options.device:
+        return device(options)
     if options.inside:
         return inside(options)
     if options.mib < 16 or options.rounds < 1:

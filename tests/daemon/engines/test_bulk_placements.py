@@ -8,17 +8,18 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from support.deltas import delta_between  # noqa: E402
+from support.pretend_cuda import pretend_cuda  # noqa: E402
 from support.relative import relative_delta  # noqa: E402
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement import table, verification  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
-from patchswarm.daemon.engines.placement.readback import Cursor  # noqa: E402
+from patchswarm.daemon.engines.placement.sums.sweep import Cursor  # noqa: E402
 from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, as_integers, encode, read_units  # noqa: E402
 from patchswarm.daemon.engines.relative import RelativeMap, Stepping  # noqa: E402
 from patchswarm.protocol.codec.hashing.element_sum import range_sums  # noqa: E402
 
-NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8"}
+NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8", torch.float16: "F16"}
 KINDS = {
     "plain": (torch.bfloat16, torch.bfloat16, [None]),
     "bytes": (torch.uint8, torch.uint8, [None]),
@@ -49,13 +50,13 @@ def random_layout(random, name, fields):
     return shape, placements, 1 + prod(sizes)
 
 
-def rank(seed, kind):
+def rank(seed, kind, device="cpu"):
     """Return a map of random layouts, and two versions of its checkpoint."""
     random, (source, target, fields) = np.random.default_rng(seed), KINDS[kind]
     model, direct, versions = Holder(), {}, ({}, {})
     for name in (f"t{number}" for number in range(12)):
         shape, direct[name], units = random_layout(random, name, fields)
-        model.register_buffer(name, torch.zeros(units + 3, dtype=target)[1:])
+        model.register_buffer(name, torch.zeros(units + 3, dtype=target, device=device)[int(name[1:]) % 4 :])
         old, new = (torch.tensor(random.uniform(1, 255, shape)).to(source) for _ in range(2))
         versions[0][name], versions[1][name] = old, new.where(torch.tensor(random.random(shape) < 0.4), old)
     weights = WeightMap(model, versions[0])
@@ -87,14 +88,17 @@ def verified(weights, tensors, max_elements):
         slices.append(weights.verify(tensors, slices[-1].cursor, max_elements))
     size = sum(each.size for group in weights.direct.values() for each in group)
     assert sum(each.elements for each in slices) == slices[0].total == size
-    assert max(each.elements for each in slices) < max_elements + verification._TILE_ELEMENTS
+    placements = [each for group in weights.direct.values() for each in group]
+    layer = max(each.size // min((axis.size for axis in each.axes), default=1) for each in placements)
+    assert max(each.elements for each in slices) < max_elements + layer
     return {name for each in slices for name in each.mismatched}
 
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(table, "BATCH", 1)
-    for name, value in {"_RUN_ELEMENTS": 100, "_TILE_ELEMENTS": 200, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
+    monkeypatch.setattr("patchswarm.daemon.engines.placement.sums.sweep._ROW_COST", 50)
+    for name, value in {"_MIN_ELEMENTS": 1, "_STEP_ELEMENTS": 500, "THREADS": 2}.items():
         monkeypatch.setattr(verification, name, value)
 
 
@@ -129,6 +133,27 @@ def test_one_wrong_bit_is_found_and_named(kind):
             elements.write()
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_device_sums_every_layout_at_any_alignment(kind, monkeypatch):
+    monkeypatch.undo()
+    with pretend_cuda():
+        weights, old, new = rank(1, kind, "cuda:1")
+        for elements in WeightMapMembers.everything(weights, old):
+            elements.write()
+        assert verified(weights, old, 1 << 30) == set()
+        changed = {each.mismatch() for each in WeightMapMembers.everything(weights, new)} - {None}
+        assert verified(weights, new, 1 << 30) == changed != set()
+
+
+def test_values_and_nibbles_that_have_changed_places_are_found():
+    weights, old, _ = rank(0, "nibbles")
+    for elements in WeightMapMembers.everything(weights, old):
+        elements.write()
+    for swap in (lambda each: each << 4 | each >> 4), (lambda each: each.roll(1)):
+        other = {name: swap(each) for name, each in old.items()}
+        assert verified(weights, other, 1 << 30) == differing(weights, other) != set()
+
+
 def test_another_layout_is_refused_before_memory_is_read():
     weights, old, new = rank(0, "plain")
     other = [tensors | {"t3": torch.full((5,), value).bfloat16()} for tensors, value in ((old, 1), (new, 2))]
@@ -148,10 +173,11 @@ def test_every_byte_of_a_long_run_is_compared():
         assert weights.verify(wrong).mismatched == (("t",) if place % 99 >= 8 else ())
 
 
-@pytest.mark.parametrize("kind", ["plain", "bytes", "nibbles", "widened"])
+@pytest.mark.parametrize("kind", ["plain", "bytes", "nibbles", "widened", "widened halves"])
 @pytest.mark.parametrize("seed", range(3))
 def test_steps_and_sums_reach_every_field_and_copy(seed, kind, monkeypatch):
     monkeypatch.setitem(KINDS, "widened", (torch.bfloat16, torch.float32, [None]))
+    monkeypatch.setitem(KINDS, "widened halves", (torch.float16, torch.float32, [None]))
     weights, old, new = rank(seed, kind)
     for elements in WeightMapMembers.everything(weights, old):
         elements.write()
@@ -159,7 +185,7 @@ def test_steps_and_sums_reach_every_field_and_copy(seed, kind, monkeypatch):
     readback = relative.readback
 
     def sums():
-        found, cursor = np.zeros(len(readback.order), np.uint64), Cursor()
+        found, cursor = np.zeros(len(readback.sweep.order), np.uint64), Cursor()
         while cursor.place < found.size:
             cursor = readback.add_sums(found, np.full(found.size, 8 * old["t0"].itemsize), cursor, 300)
         return found

@@ -26,8 +26,8 @@ from daemon import single
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat import precompile
 from patchswarm.daemon.engines.placement import kernels as placement
-from patchswarm.daemon.engines.placement import sum_kernels
 from patchswarm.daemon.engines.placement.signatures import signatures as placement_signatures
+from patchswarm.daemon.engines.placement.sums import numba_kernel
 from patchswarm.daemon.node import kernel_loader, node
 from patchswarm.daemon.node.kernel_loader import KernelLoader
 from patchswarm.daemon.node.systemd import ServiceManager
@@ -372,7 +372,7 @@ def test_every_list_of_signatures_is_compiled_ahead():
 
 def test_the_listed_placement_kernels_are_those_that_an_engine_loads(monkeypatch):
     called = []
-    for module in placement, sum_kernels:
+    for module in placement, numba_kernel:
         for name, kernel in vars(module).items():
             if hasattr(kernel, "typeof_pyval"):
                 monkeypatch.setattr(
