@@ -23,6 +23,7 @@ from .completion import completion
 from .console import printable
 from .monitoring import fleet, status
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
+from .serving.check import check
 from .serving.gateway import gateway
 from .serving.route import route
 from .serving.serve import serve
@@ -93,6 +94,7 @@ for _command in (
     setup.leave,
     setup.daemon,
     serve,
+    check,
     backup.backup,
     backup.restore,
     keys.revoke,

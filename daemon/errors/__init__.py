@@ -49,6 +49,7 @@ class Exit(IntEnum):
     TIMEOUT = 10
     DAMAGED = 11
     ENGINE = 12
+    CHECK = 13
     INTERRUPTED = 130
 
 
@@ -66,6 +67,7 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.TIMEOUT: "timed out",
     Exit.DAMAGED: "a slot has damaged blocks that are not repaired yet",
     Exit.ENGINE: "the inference engine cannot start",
+    Exit.CHECK: "'check' found a wrong result, or an update that failed",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
 }
 

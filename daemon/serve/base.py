@@ -1,4 +1,4 @@
-"""Turn `--base` into a local folder, by a download if it names a Hugging Face repository."""
+"""Turn a model argument into a local folder, by a download if it names a Hugging Face repository."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from ..errors import BadInputError
+from ..errors import BadInputError, UnreachableError
 from . import download
 from .processes import Processes, child_environment, describe_exit
 
@@ -31,6 +31,8 @@ class Repository:
     revision: str
     python: str
     stall_s: float = _STALL_S
+    option: str = "--base"
+    """What the command line calls it."""
 
     async def download(self, processes: Processes, *, is_needed: bool = True) -> Path | None:
         """Return the folder, or None if the download failed or stalled, since peers have the model too.
@@ -40,7 +42,16 @@ class Repository:
         """
         doing = "downloading the base" if is_needed else "not downloading the base, because this host has a version"
         _log.info(doing, repository=self.name, revision=self.revision or "main")
-        line = [self.python, "-P", download.__file__, self.name, self.revision, str(self.stall_s if is_needed else 0)]
+        try:
+            return await self.fetch(processes, cached=not is_needed)
+        except UnreachableError as error:
+            if is_needed:
+                _log.warning("the base was not downloaded; the whole model comes from peers", reason=str(error))
+            return None
+
+    async def fetch(self, processes: Processes, *, cached: bool = False) -> Path:
+        """Return the folder. Raises BadInputError for a wrong name, and UnreachableError for any other failure."""
+        line = [self.python, "-P", download.__file__, self.name, self.revision, str(0 if cached else self.stall_s)]
         with tempfile.TemporaryFile() as output:
             async with processes.run(line, child_environment(), stop_s=1, stdout=output) as process:
                 code = await process.wait()
@@ -48,25 +59,24 @@ class Repository:
             result = {"error": f"it {describe_exit(code)}"} if code else json.loads(output.readlines()[-1])
         if "folder" in result:
             return Path(result["folder"])
-        if not is_needed:
-            return None
-        if result.get("permanent"):
+        if result.get("permanent") and not cached:
             raise BadInputError(
-                f"--base: {self.name} is not a folder, and cannot be downloaded ({result['error']})",
+                f"{self.option}: {self.name} is not a folder, and cannot be downloaded ({result['error']})",
                 remedy="check the name and revision, and set HF_TOKEN for a private repository",
             )
-        _log.warning("the base was not downloaded; the whole model comes from peers", reason=result["error"])
-        return None
+        raise UnreachableError(result["error"])
 
 
-def parse(text: str, engine_bin: Path) -> Path | Repository:
+def parse(text: str, engine_bin: Path, option: str = "--base") -> Path | Repository:
     """Read a folder, or OWNER/NAME with an optional @REVISION. Raises BadInputError."""
     if (folder := Path(text).expanduser()).is_dir():
         return folder.absolute()
     if not (match := _REPOSITORY.fullmatch(text)):
-        raise BadInputError(f"--base: {text!r} is neither a folder nor a Hugging Face repository (OWNER/NAME@REVISION)")
+        raise BadInputError(
+            f"{option}: {text!r} is neither a folder nor a Hugging Face repository (OWNER/NAME@REVISION)"
+        )
     # Both engines depend on the library, so patchswarm need not.
     python = sys.executable if importlib.util.find_spec("huggingface_hub") else shutil.which("python3", path=engine_bin)
     if python is None:
-        raise BadInputError("--base: a download needs huggingface_hub", remedy="install it, or give --engine-env")
-    return Repository(match[1], match[2] or "", python)
+        raise BadInputError(f"{option}: a download needs huggingface_hub", remedy="install it, or give --engine-env")
+    return Repository(match[1], match[2] or "", python, option=option)

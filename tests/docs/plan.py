@@ -46,11 +46,13 @@ _INSTALL = ("tests/scripts/test_install.py",)
 _CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _TRAINER_CALLS = Read("needs the framework and its engines", ("tests/engines/test_trainers.py",))
+_CHECK = Read("needs the engine", ("tests/engines/test_check.py",))
 _WATCHED = Run(until=" as version ")
 
 SHELL = {
     "README.md": {
         "scripts/demo": Read("minutes, and an environment of its own", ("tests/scripts/test_demo.py",)),
+        "pip install /path": _CHECK,
         "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
         "cd ": Run(),
         "python - ": Run(),
@@ -75,6 +77,7 @@ SHELL = {
             Read("needs two machines"),
         ),
     },
+    "docs/check.md": {"patchswarm check": _CHECK},
     "docs/deploy.md": {
         **dict.fromkeys(("podman build --format", "podman build -f", "run()"), _PODMAN),
         **dict.fromkeys(("kubectl delete", "kubectl exec", "kubectl patch"), _CLUSTER),

@@ -15,6 +15,7 @@ def register() -> None:
     base = importlib.import_module("vllm.v1.worker.worker_base").WorkerBase
     base.damage = lambda worker: _damage(worker.get_model())
     base.flip = lambda worker: _flip(worker.get_model())
+    _keep_first_embedding()
 
 
 def register_sglang() -> None:
@@ -36,6 +37,20 @@ def register_sglang() -> None:
     hooks.HookRegistry.register(f"{owner}.update_weights_from_disk", delay, hooks.HookType.BEFORE)
     target = "sglang.srt.model_executor.model_runner.ModelRunner.check_weights"
     hooks.HookRegistry.register(target, check_weights, hooks.HookType.AROUND)
+    _keep_first_embedding()
+
+
+def _keep_first_embedding() -> None:
+    """With $STALE_EMBEDDING, compute with the embedding of the first forward pass, as a graph on old memory would."""
+    first: dict[object, Any] = {}
+
+    def look_up(module: Any, inputs: Any, _output: Any) -> Any:
+        if type(module).__name__ == "VocabParallelEmbedding":
+            return first.setdefault(module, module.weight.clone())[inputs[0]]
+        return None
+
+    if os.environ.get("STALE_EMBEDDING"):
+        importlib.import_module("torch.nn.modules.module").register_module_forward_hook(look_up)
 
 
 def _hang(_: Any) -> None:

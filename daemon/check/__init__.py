@@ -1,0 +1,1 @@
+"""Test weight updates on the user's own engine and model, for `patchswarm check`."""

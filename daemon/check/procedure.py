@@ -1,0 +1,119 @@
+"""Carry out the stages of a check, and judge each one.
+
+One engine starts on the model and takes steps under traffic. A second starts on the result, and then reloads the model
+in full. Each is thus the fresh start with which the other's update is compared. If they differ, up to two more starts
+show whether fresh engines differ as much from each other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ..runtime.threads import first
+from .cluster import Cluster
+from .comparison import Observation, compare
+from .host import CheckFailedError, Host
+from .report import Report
+
+_ORDINARY_STEPS: Final = 3
+"""So many steps must follow the last delta check, whose reload would hide what a delta does wrong."""
+_MAX_STEPS: Final = 12
+
+
+@dataclass(frozen=True)
+class Procedure:
+    """One check. `arguments` are the last ones of `serve`, and `begin` gets the name of each stage."""
+
+    cluster: Cluster
+    arguments: Sequence[str]
+    keys: Sequence[str]
+    timeout_s: float
+    report: Report
+    begin: Callable[[str], None]
+
+    async def run(self) -> None:
+        """Fill the report. Raises CheckFailedError for a wrong result, and DaemonError if there is no result."""
+        report = self.report
+        async with self._start("on the model") as host:
+            originals = [await self._observe(host)]
+            await first(self._take_steps(host), host.traffic())
+            stepped = await self._observe(host)
+            report.verification = host.status.verification
+        async with self._start("afresh on the last step", "--update", "full") as host:
+            finals = [await self._observe(host)]
+            await self._reload(host, 0)
+            report.reload, reloaded = host.status.moves[-1], await self._observe(host)
+
+        def problem() -> str:
+            report.after_steps = steps = compare(stepped, finals, originals)
+            report.after_reload = reload = compare(reloaded, originals, finals)
+            found = {"the steps": steps.problem, "a full reload": reload.problem}
+            return next((f"after {update}, {text}" for update, text in found.items() if text), "")
+
+        for starts in (originals, finals):
+            if problem():
+                async with self._start("again, to see whether its starts differ", "--update", "full") as host:
+                    starts.append(await self._observe(host))
+                    if starts is originals and problem():
+                        await self._reload(host, len(report.steps))
+        if text := problem():
+            raise CheckFailedError(text)
+        assert report.after_steps is not None
+        if report.after_steps.effect <= report.after_steps.tolerance:
+            weak = "the steps changed the logprobs no more than they vary by themselves"
+            if not (report.after_steps.tensors and report.after_steps.effect):
+                raise CheckFailedError(f"nothing shows that the engine computes with the new weights: {weak}")
+            report.notes.append(f"The verdict rests on the tensors, because {weak}.")
+
+    @contextlib.asynccontextmanager
+    async def _start(self, purpose: str, *options: str) -> AsyncIterator[Host]:
+        self.begin(f"Starting {self.report.engine} {purpose}")
+        self.report.starts += 1
+        async with self.cluster.host([*options, *self.arguments], self.keys, self.timeout_s) as host:
+            note = "The engine's own load could not be confirmed, so each fresh start was followed by a reload."
+            if host.status.moves[0].method != "start" and note not in self.report.notes:
+                self.report.notes.append(note)
+            yield host
+            self.begin(f"Stopping {self.report.engine}")
+
+    async def _observe(self, host: Host) -> Observation:
+        self.begin(f"Recording tensors and logprobs of version {self.cluster.version}")
+        observation = await host.observe()
+        _require_no_repair(host)
+        return observation
+
+    async def _reload(self, host: Host, steps: int) -> None:
+        self.begin("Reloading in full under traffic")
+        await first(self._update(host, steps), host.traffic())
+
+    async def _update(self, host: Host, steps: int) -> None:
+        await host.serving(await self.cluster.publish(steps))
+
+    async def _take_steps(self, host: Host) -> None:
+        report, steps = self.report, self.report.steps
+        report.layout = host.status.layout
+        while len(steps) < _ORDINARY_STEPS or any(each.checked for each in steps[-_ORDINARY_STEPS:]):
+            if len(steps) == _MAX_STEPS:
+                raise CheckFailedError(f"deltas are still compared with a full reload after {_MAX_STEPS} steps")
+            self.begin(f"Applying step {len(steps) + 1} under traffic")
+            await self._update(host, len(steps) + 1)
+            steps.append(step := host.status.moves[-1])
+            report.layout, report.requests = host.status.layout, host.answered
+            _require_no_repair(host)
+            if step.method == "full" and report.layout and report.layout.patched_bytes:
+                raise CheckFailedError(f"step {len(steps)} fell back to a full reload: {step.reason}")
+
+
+def _require_no_repair(host: Host) -> None:
+    """The gateway repairs most faults by itself, after which the engine would match a fresh start."""
+    status = host.status
+    if status.verification and status.verification.mismatches:
+        raise CheckFailedError(f"tensor {status.verification.last_mismatch!r} in the engine differed from its version")
+    for before, move in zip(status.moves, status.moves[1:], strict=False):
+        if move.method == "start":
+            raise CheckFailedError(f"the engine had to be restarted for version {move.version}")
+        if move.loads > 1 or move.version == before.version:
+            raise CheckFailedError(f"version {move.version} had to be loaded again: {move.reason}")

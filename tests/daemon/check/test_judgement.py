@@ -1,0 +1,64 @@
+"""What counts as a difference from a fresh start, and what a report may show."""
+
+import pytest
+
+from patchswarm.daemon.check.comparison import Observation, compare
+from patchswarm.daemon.check.redaction import Redaction
+
+
+def seen(*logprobs, **checksums):
+    return Observation([[[("a", each)]] for each in logprobs], checksums)
+
+
+OLD = seen(-9, -9, -9)
+
+
+@pytest.mark.parametrize(
+    ("updated", "fresh", "earlier", "passes"),
+    [
+        pytest.param(seen(-1, -1, -1), [seen(-1, -1, -1)], [OLD], True, id="equal"),
+        pytest.param(seen(*[-1.000001] * 3), [seen(-1, -1, -1)], [OLD], False, id="exact kernels allow nothing"),
+        pytest.param(seen(-1, -1.01, -1), [seen(-1, -1, -1)], [OLD], True, id="a rare rounding"),
+        pytest.param(seen(*[-1.02] * 3), [seen(-1, -1.01, -1)], [OLD], True, id="within the noise"),
+        pytest.param(seen(*[-1.05] * 3), [seen(-1, -1.01, -1)], [OLD], False, id="beyond the noise"),
+        pytest.param(seen(-1, -2, -3), [seen(-1, -1, -1)], [OLD], False, id="erratic only after the update"),
+        pytest.param(seen(*[-1.01] * 3), [seen(-1, -1, -1)], [OLD, seen(-9.01)], True, id="tuned at each start"),
+        pytest.param(seen(-1, w="1"), [seen(-1, w="2"), seen(-1, w="2")], [OLD], False, id="another tensor"),
+        pytest.param(seen(-1, w="1"), [seen(-1, w="2"), seen(-1, w="3")], [OLD], True, id="uninitialised memory"),
+    ],
+)
+def test_only_what_fresh_starts_repeat_must_be_equal(updated, fresh, earlier, passes):
+    assert (compare(updated, fresh, earlier).problem == "") is passes
+
+
+def test_generations_are_compared_up_to_their_first_other_token():
+    ours, theirs = [("a", -1), ("b", -2), ("c", -3)], [("a", -1), ("x", -2.5), ("c", -30)]
+    assert compare(Observation([[ours]], {}), [Observation([[theirs]], {})], [OLD]).distance == 0.25
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--api-key first hunter2",
+        "--api_key=hunter2",
+        "--api-k hunter2",
+        "--hf-tok hunter2",
+        "--ssl-keyfile-password hunter2",
+        '--model-loader-extra-config {"s3":{"secretAccessKey":["hunter2"]}}',
+        "--kv-transfer-config.extra.auth_token hunter2",
+        "--otlp-traces-endpoint https://me:hunter2@example.org",
+        "--download-dir /home/hunter2",
+        '--broken {"token":hunter2',
+    ],
+)
+def test_a_secret_in_an_argument_is_hidden_there_and_in_an_error_that_quotes_it(line):
+    redaction = Redaction(line.split(), {}, ())
+    assert "hunter2" not in str(redaction.applied({"arguments": redaction.arguments, "problem": [f"bad: {line}"]}))
+
+
+def test_ordinary_settings_stay_and_variables_urls_and_folders_go():
+    arguments = ["-tp", "8", "--max-num-batched-tokens=8192", "--tokenizer-mode", "auto", "-sc", '{"method": "mtp"}']
+    redaction = Redaction(arguments, {"HF_TOKEN": "hunter2", "USE_AUTH": "1"}, ["from-yaml"])
+    assert redaction.applied(redaction.arguments) == arguments
+    text = "POST /v1/completions 1: hunter2 from-yaml s3://bucket/a in /home/me/model/config.json"
+    assert redaction.applied(text) == "POST /v1/completions 1: (hidden) (hidden) (hidden) in .../config.json"
