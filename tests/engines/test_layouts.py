@@ -22,9 +22,13 @@ SETUPS = ("layouts",)
 
 
 def expectations(case):
-    """Return what the worker must report for a case, and a part of its warning."""
+    """Return what the worker must report for a case, and a part of its only cause of reloads."""
     expected = {"differing": [], "moved": [], "stale": [], "mismatched": [], "searches_each_delta": []}
-    expected["reads_whole_files"] = False
+    expected |= {"reads_whole_files": False, "keeps_tokens": bool(case.dispatcher), "fnuz": case.gpu == "mi300"}
+    if case.format == "fp8_online":
+        return expected, "quantizes these weights while it loads"
+    if case.format == "fp8_tensor":
+        return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
     if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
         return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
     if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`
@@ -65,9 +69,8 @@ async def test_deltas_equal_fresh_loads(setup, head, tmp_path):
     results, failures = json.loads((tmp_path / "results.json").read_text()), []
     for case in cases:
         result, (expected, remedy) = results[case.name], expectations(case)
-        warned = (
-            [remedy in text for text in result.get("warnings", ())] == [True] if remedy else not result.get("warnings")
-        )
+        texts = result.get("warnings", []) + result.get("causes", [])
+        warned = [remedy in text for text in texts] == [True, True] if remedy else not texts
         if {key: result.get(key) for key in expected} != expected or not warned:
             failures.append(f"{case.name}: {result.get('error') or result}")
     assert not failures, "\n".join(failures)

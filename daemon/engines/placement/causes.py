@@ -60,6 +60,11 @@ def is_narrow(dtype: torch.dtype) -> bool:
     return dtype.itemsize == 1 or not dtype.is_floating_point
 
 
+def is_tensor_scale(name: str, stored: Format) -> bool:
+    """Return whether a checkpoint tensor holds one scale for a whole matrix."""
+    return "scale" in name and (prod(stored[1]) == 1 or bool(_GLOBAL_SCALE.search(name)))
+
+
 def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
     """Return whether the engine holds a quantized matrix although it has loaded none."""
     return any(each.dim() > 1 and is_narrow(each.dtype) for each in held) and not any(
@@ -69,11 +74,7 @@ def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
 
 def of_post_processing(loaded: Mapping[str, Format], affected: Collection[str], default: Cause) -> Cause:
     """Return why post-processing leaves the `affected` ones among a module's checkpoint tensors without a place."""
-    scalars = {
-        name
-        for name, (_, shape) in loaded.items()
-        if "scale" in name and (prod(shape) == 1 or _GLOBAL_SCALE.search(name))
-    }
+    scalars = {name for name, each in loaded.items() if is_tensor_scale(name, each)}
     if scalars.issuperset(affected):
         return Cause.MERGED_SCALES
     weights = {loaded[name][0] for name in affected if "scale" not in name}

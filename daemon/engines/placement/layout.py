@@ -24,7 +24,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format, formats_of
 from ..plugin_protocol import ReloadCause
 from ..slices import breathe
-from .causes import Cause, is_narrow, of_post_processing, quantizes
+from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
@@ -360,7 +360,10 @@ class Layout:
 
         Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
         """
-        sources, causes = self.trace.sources, dict.fromkeys(self.trace.opaque, Cause.LOADER)
+        sources = self.trace.sources
+        computed = self.trace.opaque.union(*map(sources.__getitem__, self.trace.derived))
+        scales = {name for name in computed if is_tensor_scale(name, self._layout[name])}
+        causes = dict.fromkeys(computed - scales, Cause.LOADER)
         tensors = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
         unfilled = set(map(_module, self.trace.unfilled))
 
@@ -375,8 +378,6 @@ class Layout:
                     if module not in self._repackings and (known := causes.keys() & names):
                         add(names, causes[min(known)])
 
-        for name in self.trace.derived:
-            add(sources[name], Cause.LOADER)
         spread()
         for module, names in tensors.items():
             breathe()
@@ -388,7 +389,9 @@ class Layout:
         if quantizes(self._layout.values(), unfed):  # a loader that quantizes cannot be traced to its module
             lost = self.trace.opaque.difference(*tensors.values())
             causes.update({name: Cause.ONLINE for name in lost if len(self._layout[name][1]) > 1})
+        add(scales, Cause.LOADER)
         spread()
+        causes.update({name: Cause.MERGED_SCALES for name in scales if causes[name] is Cause.LOADER})
         add((tensor for name in sources if name.startswith(self._reloaded) for tensor in sources[name]), Cause.STALE)
         spread()
         return causes

@@ -13,8 +13,10 @@ torch = pytest.importorskip("torch")
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines import slices as _slices  # noqa: E402
+from patchswarm.daemon.engines.checks.reload_check import Marks, destinations  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
+from patchswarm.daemon.engines.relative import RelativeMap  # noqa: E402
 
 ROWS, COLUMNS, EXPERTS, LAYERS = 24, 16, 3, 2
 FP8 = torch.float8_e4m3fn
@@ -107,6 +109,13 @@ def rename(layer):
     del layer.weight
 
 
+def to_fnuz(layer):
+    """As on MI300, where rows are also padded."""
+    bits = layer.weight.data.view(torch.uint8)
+    padded = torch.nn.functional.pad(bits.masked_fill(bits == 0x80, 0), (0, 4))
+    layer.weight.data, layer.scale.data = padded[..., :-4].view(torch.float8_e4m3fnuz), layer.scale.data * 2
+
+
 MOVES = {
     "halves swapped": (torch.bfloat16, on_weight(lambda w: w.roll(ROWS, 1))),
     "rows interleaved": (torch.bfloat16, on_weight(lambda w: w.unflatten(1, (2, -1)).transpose(1, 2).flatten(1, 2))),
@@ -120,6 +129,7 @@ MOVES = {
     "nibbles of bytes": (torch.uint8, on_weight(scatter_nibbles)),
     "nibbles of words": (torch.int32, on_weight(scatter_nibbles)),
     "exponents": (FP8, pack_exponents),
+    "fnuz": (FP8, to_fnuz),
     "second copy": (FP8, keep_both),
     "renamed and widened": (torch.bfloat16, rename),
 }
@@ -134,6 +144,37 @@ def test_patched_elements_are_where_a_fresh_load_puts_them(name):
         elements.write()
     assert engine.bits() == Engine(convert, checkpoint(1, dtype)).bits()
     assert len(engine.learned) == 1
+    assert weights.verify(checkpoint(1, dtype)).mismatched == ()
+
+
+def test_a_negative_zero_that_became_nan_in_fnuz_is_found_and_no_such_value_is_read_back():
+    tensors = checkpoint(0, FP8)
+    tensors["0.0.0.weight"][0, 0] = -0.0
+    engine, weights = calibrated(to_fnuz, tensors)
+    assert weights.holds(tensors, ["layers.0.weight", "layers.0.scale"])
+    engine.layers[0].weight.data.view(torch.uint8)[0, 0, 0] = 0x80
+    assert not weights.holds(tensors, ["layers.0.weight"])
+    assert weights.verify(tensors).mismatched == ("0.0.0.weight",)
+    assert RelativeMap(weights, tensors).kept_names == tensors.keys()
+
+
+def test_a_reload_that_skips_padded_rows_is_noticed():
+    engine, weights = calibrated(to_fnuz, checkpoint(0, FP8))
+    bits, expected = engine.bits(), destinations(engine, weights.trace)
+    assert Marks(engine, expected).remove() == expected
+    assert engine.bits() == bits
+
+
+def test_requests_between_the_passes_of_a_probe_do_not_disturb_it():
+    tensors = checkpoint(0)
+    engine = Engine(rename, tensors)
+    job, large, steps = _slices.Job(lambda: WeightMap(engine, tensors, engine)), torch.zeros(2 << 20), 0
+    while not job.advance(0):
+        large[0] = steps = steps + 1
+        for layer in engine.layers:
+            layer.calls, layer.quant_method.last = steps, [torch.rand(1 + steps % 5), [[large]]]
+    assert job.result().calibrate(tensors) == []
+    assert job.result().repacked == set()
 
 
 def row_sums(layer):

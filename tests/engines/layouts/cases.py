@@ -10,12 +10,14 @@ class Case(NamedTuple):
     experts: str
     """The MoE backend, as the engine's source names it."""
     gpu: str = "h100"
-    """DeepGEMM's scale layout depends on it."""
+    """DeepGEMM's scale layout depends on it, and on "mi300" the engines convert FP8 to FNUZ."""
     family: str = "qwen3_moe"
+    dispatcher: str = ""
+    """The all-to-all backend. It dispatches tokens before each command, and between the passes of a probe."""
 
     @property
     def name(self):
-        return "-".join(self).lower()
+        return "-".join(filter(None, self)).lower()
 
     @property
     def requantizes(self):
@@ -34,6 +36,11 @@ CASES = [
     Case("vllm", "fp8", "FLASHINFER_TRTLLM", "no_deepgemm"),
     Case("vllm", "fp8", "DEEPGEMM"),
     Case("vllm", "fp8", "HPC", "no_deepgemm"),
+    *(Case("vllm", each, "TRITON", "mi300") for each in ("fp8", "fp8_tensor")),
+    Case("vllm", "fp8", "TRITON", "mi300", "deepseek_v3", "mori"),
+    Case("vllm", "fp8_rounded", "DEEPGEMM", dispatcher="deepep_ht"),
+    *(Case("vllm", "fp8_rounded", "BATCHED_TRITON", dispatcher=each) for each in ("deepep_ll", "nixl_ep")),
+    Case("vllm", "fp8_online", "TRITON", "no_deepgemm"),
     *(Case("vllm", "nvfp4", each, "b200") for each in ("VLLM_CUTLASS", "FLASHINFER_CUTLASS", "FLASHINFER_TRTLLM")),
     Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200"),
     Case("vllm", "int4", "TRITON"),
@@ -44,5 +51,8 @@ CASES = [
     *(Case("sglang", "fp8_rounded", each, "b200") for each in ("deep_gemm", "flashinfer_trtllm")),
     Case("sglang", "fp8", "deep_gemm", "b200"),
     Case("sglang", "fp8_rounded", "deep_gemm", "b200", "deepseek_v3"),
+    *(Case("sglang", each, "triton", "mi300") for each in ("fp8", "fp8_tensor")),
+    Case("sglang", "fp8", "triton", "mi300", "deepseek_v3"),
+    Case("sglang", "fp8_rounded", "deep_gemm", "b200", dispatcher="deepep"),
     *(Case("sglang", "nvfp4", each, "b200") for each in ("flashinfer_cutlass", "flashinfer_trtllm")),
 ]

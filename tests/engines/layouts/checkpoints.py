@@ -20,6 +20,8 @@ FORMATS = {
     "bf16_odd": None,  # kernels pad its experts
     "fp8": _FP8,
     "fp8_rounded": _FP8,
+    "fp8_tensor": _FP8 | {"weight_block_size": None},
+    "fp8_online": None,  # the engine quantizes it
     "nvfp4": {"quant_method": "modelopt", "quant_algo": "NVFP4", "ignore": ["lm_head", "*self_attn*", "*mlp.gate"]},
     "mxfp4": _COMPRESSED
     | {"format": "mxfp4-pack-quantized", "config_groups": {"0": {"targets": ["Linear"], "weights": _MX}}},
@@ -38,11 +40,12 @@ def write_versions(folder, family, number_format):
         tensors = _pack(tensors, number_format, random)
     for version in (1, 2, 3):
         tensors = {name: _step(name, tensor, random) for name, tensor in tensors.items()}
-        for name in filter(_OUTGROWN.search, tensors if "fp8" in number_format else ()):
-            tensors[name][-1, -1] = 2.0**version  # this block gets another scale
         if number_format == "nvfp4" and version == 3:
             tensors["model.layers.1.mlp.experts.2.down_proj.weight_scale_2"] *= 1.5
-        stored = _to_fp8(tensors, "rounded" in number_format) if "fp8" in number_format else tensors
+        for name in filter(_OUTGROWN.search, tensors if "fp8" in number_format else ()):
+            tensors[name][-1, -1] = 2.0**version  # this block gets another scale
+            tensors[name][0, :3] = torch.tensor([-0.0, 0.0, -0.01]).roll(version)  # the bits of -0 are NaN in FNUZ
+        stored = _to_fp8(tensors, number_format) if "fp8" in number_format and FORMATS[number_format] else tensors
         config = models.write_variant(base, folder / str(version), stored) / "config.json"
         if scheme := FORMATS[number_format]:
             config.write_text(json.dumps(json.loads(config.read_text()) | {"quantization_config": scheme}))
@@ -60,12 +63,16 @@ def _step(name, tensor, random):
     return (bits ^ (chosen * noise).to(bits.dtype)).view(tensor.dtype)
 
 
-def _to_fp8(tensors, rounded):
+def _to_fp8(tensors, number_format):
     result = dict(tensors)
     for name in (name for name in tensors if "_proj" in name and name.endswith("weight")):
+        if number_format == "fp8_tensor":
+            result[f"{name}_scale"] = scale = tensors[name].float().abs().max() / 448
+            result[name] = (tensors[name].float() / scale).to(torch.float8_e4m3fn)
+            continue
         rows = len(tensors[name])  # DeepSeek's `kv_a_proj_with_mqa` ends with half a block
         padded = torch.nn.functional.pad(tensors[name], (0, 0, 0, -rows % 128))
-        values, result[f"{name}_scale_inv"] = quantize(padded, 128, power_of_two=rounded)
+        values, result[f"{name}_scale_inv"] = quantize(padded, 128, power_of_two="rounded" in number_format)
         result[name] = values[:rows]
     return result
 

@@ -1,6 +1,6 @@
-"""Supply the functions of FlashInfer and DeepGEMM that weight conversions call. Neither library imports without a GPU.
+"""Supply what the engines call in FlashInfer, DeepGEMM and all-to-all libraries. None imports without a GPU.
 
-FlashInfer's row shuffles are plain torch, and run from its own source. Two CUDA kernels are replaced by torch code.
+FlashInfer's row shuffles are plain torch, and run from its own source. Three GPU kernels are replaced by torch code.
 """
 
 import ast
@@ -40,11 +40,48 @@ def _register(functions, *names):
             setattr(sys.modules[parent], child, module)
 
 
+class AllToAll:
+    """The buffer of DeepEP or NIXL. Like theirs, a dispatch returns a handle with tensors about its tokens."""
+
+    group_size = 1
+
+    def capture(self):
+        pass
+
+    def get_dispatch_layout(self, **_):
+        return (None,) * 5
+
+    def low_latency_dispatch(self, tokens, experts, *_, **__):
+        return (
+            tokens,
+            experts.flatten().bincount(),
+            (experts.int(), experts.argsort(0), len(tokens)),
+            None,
+            self.capture,
+        )
+
+    def dispatch(self, *args, x=None, topk_idx=None, topk_weights=None, **_):
+        if args:
+            return self.low_latency_dispatch(*args)
+        return x, topk_idx, topk_weights, [], (topk_idx.int(), topk_idx >= 0), None
+
+
+def routed_tokens():
+    """Return a new batch of another size: hidden states, and the weights and numbers of each token's experts."""
+    count = int(torch.randint(2, 9, ()))
+    return torch.randn(count, 2048).bfloat16(), torch.rand(count, 2), torch.randint(4, (count, 2))
+
+
 def pack_exponents(scales):
     """DeepGEMM's scales on Blackwell: four exponents in each int32, stored by columns."""
     exponents = (scales.view(torch.int32) >> 23).to(torch.uint8)
     words = torch.nn.functional.pad(exponents, (0, -scales.shape[-1] % 4)).contiguous().view(torch.int32)
     return torch.empty(words.mT.shape, dtype=torch.int32).mT.copy_(words)
+
+
+def to_fnuz(values, scale):
+    """The engines' kernel that quantizes with a given scale, on MI300."""
+    return (values.float() / scale).clamp(-224, 224).to(torch.float8_e4m3fnuz), scale
 
 
 def _tile_scales(scales):

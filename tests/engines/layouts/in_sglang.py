@@ -10,7 +10,8 @@ from sglang.srt.configs.device_config import DeviceConfig
 from sglang.srt.configs.load_config import LoadConfig
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.distributed import bootstrap
-from sglang.srt.layers.moe.utils import MoeRunnerBackend
+from sglang.srt.layers.moe.token_dispatcher.deepep import DeepEPDispatcher
+from sglang.srt.layers.moe.utils import DeepEPMode, MoeRunnerBackend
 from sglang.srt.layers.quantization import fp8_utils
 from sglang.srt.layers.rotary_embedding.factory import get_rope
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
@@ -22,6 +23,8 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from patchswarm.daemon.engines import sglang_plugin
 from patchswarm.daemon.engines.sglang.worker import SglangWorker
+
+from .gpu_libraries import AllToAll, routed_tokens, to_fnuz
 
 LAYERS = "sglang.srt.layers"
 
@@ -80,6 +83,17 @@ def layout(case):
             lambda **_: fp8_utils.deepgemm_w8a8_block_fp8_linear_with_fallback
         ),
     }
+    if case.gpu == "mi300":
+        patches[f"{LAYERS}.quantization.fp8._is_fp8_fnuz"] = True
+        patches["sglang.srt.models.deepseek_common.deepseek_weight_loader._is_fp8_fnuz"] = True
+        patches[f"{LAYERS}.quantization.fp8.cutlass_fp8_supported"] = lambda: False
+        patches[f"{LAYERS}.deep_gemm_wrapper.ENABLE_JIT_DEEPGEMM"] = False
+        patches |= {f"{LAYERS}.quantization.{each}.scaled_fp8_quant": to_fnuz for each in ("utils", "fp8")}
+    if case.dispatcher:
+        deepep = f"{LAYERS}.moe.token_dispatcher.deepep"
+        patches[f"{deepep}.use_deepep"] = True
+        patches[f"{deepep}.DeepEPBuffer.get_deepep_buffer"] = lambda *_, **__: AllToAll()
+        patches[f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher"] = _dispatcher
     if case.format == "nvfp4":
         patches[f"{LAYERS}.quantization.modelopt_quant.get_platform"] = lambda: mock.Mock(is_blackwell=True)
         patches["torch.Tensor.cuda"] = lambda tensor: tensor
@@ -94,6 +108,22 @@ def layout(case):
         stack.enter_context(mock.patch.dict(os.environ, SGLANG_OPT_FUSE_SWIGLU_INTERLEAVED=str(bool(interleaved))))
         get_flags().moe.runner_backend = MoeRunnerBackend(backend)
         yield
+
+
+def _dispatcher(config, *_, **__):
+    sizes = {
+        name: getattr(config, name) for name in ("num_experts", "num_local_experts", "hidden_size", "params_dtype")
+    }
+    return DeepEPDispatcher(None, config.top_k, deepep_mode=DeepEPMode.LOW_LATENCY, **sizes)
+
+
+def dispatch(model):
+    """Send a batch through the dispatcher of each MoE layer."""
+    for module in model.modules():
+        if hasattr(module, "dispatcher"):
+            tokens, weights, experts = routed_tokens()
+            chosen = SimpleNamespace(topk_weights=weights, topk_ids=experts)
+            module.dispatcher._low_latency_dispatcher.dispatch_a(tokens, chosen)
 
 
 def _runner(backend, config):

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import sys
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,13 +13,14 @@ from vllm.config import set_current_vllm_config
 from vllm.distributed import init_distributed_environment, initialize_model_parallel
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.kernels import linear
+from vllm.model_executor.layers.fused_moe.config import FUSED_MOE_UNQUANTIZED_CONFIG
 from vllm.model_executor.model_loader import DefaultModelLoader, get_model
 from vllm.model_executor.model_loader.reload.inplace import reload_weights
 from vllm.platforms.cpu import CpuPlatform
 
 from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
-from .gpu_libraries import pack_exponents
+from .gpu_libraries import AllToAll, pack_exponents, routed_tokens, to_fnuz
 
 LAYERS = "vllm.model_executor.layers"
 COMPRESSED = "quantization.compressed_tensors.compressed_tensors_moe.compressed_tensors_moe"
@@ -30,6 +32,14 @@ CHOICES = {
     "int4": ("int_wna16", "WNA16MoEBackend", f"{COMPRESSED}_wna16", "wna16"),
 }
 """For each format: its oracle module, the backends' enum, the module that chooses, and the choosing function."""
+MORI = SimpleNamespace(dispatch=lambda *args: (*args, None))
+DISPATCHERS = {
+    "deepep_ht": ("deep_ep", lambda module: module.DeepEPHTPrepareAndFinalize(AllToAll(), 1, 1, 0)),
+    "deepep_ll": ("deep_ep", lambda module: module.DeepEPLLPrepareAndFinalize(AllToAll(), 8, 1)),
+    "nixl_ep": ("nixl_ep", lambda module: module.NixlEPPrepareAndFinalize(AllToAll(), 8, 1, 4)),
+    "mori": ("mori", lambda module: module.MoriPrepareAndFinalize(MORI, 8, 1)),
+}
+"""For each of vLLM's modules: the library that it imports, and a function that builds its dispatcher."""
 
 
 def prepare(folder, ranks=1):
@@ -77,27 +87,62 @@ def layout(case):
     else:
         oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
         oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
+        chooser = "quantization.online.fp8" if case.format == "fp8_online" else chooser
         backend = getattr(oracle, backends)[case.experts]
         choice = backend, oracle.backend_to_kernel_cls(backend)[-1]
         patches[f"{LAYERS}.{chooser}.select_{function}_moe_backend"] = lambda *_, **__: choice
     if "fp8" in case.format:
-        patches |= _deepgemm(case.gpu)
+        patches |= _fp8(case)
+    if case.gpu == "mi300":
+        patches["vllm._custom_ops.scaled_fp8_quant"] = to_fnuz
+    if case.dispatcher:
+        patches |= _dispatcher(case.dispatcher)
     with contextlib.ExitStack() as stack:
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
         yield
 
 
-def _deepgemm(gpu):
+def _dispatcher(name):
+    library, build = DISPATCHERS[name]
+    sys.modules[library] = mock.MagicMock()  # only for annotations
+    module = importlib.import_module(f"{LAYERS}.fused_moe.prepare_finalize.{name}")
+    del sys.modules[library]
+    factory, oracles = "maybe_make_prepare_finalize", [f"{LAYERS}.fused_moe.oracle.{each}" for each in ("base", "fp8")]
+    return {f"{each}.{factory}": lambda **_: build(module) for each in oracles if hasattr(sys.modules[each], factory)}
+
+
+def dispatch(model):
+    """Send a batch through the dispatcher of each MoE layer."""
+    for module in model.modules():
+        if kernel := getattr(getattr(module, "quant_method", None), "moe_kernel", None):
+            dispatcher = kernel.prepare_finalize
+            prepare = dispatcher.prepare_async if dispatcher.supports_async() else dispatcher.prepare
+            prepare(*routed_tokens(), 4, None, False, FUSED_MOE_UNQUANTIZED_CONFIG)
+
+
+def _fp8(case):
+    gpu = case.gpu
+
     def transform(sf, mn, **_):
         return pack_exponents(sf.repeat_interleave(128, -2)[..., :mn, :]) if gpu == "b200" else sf
 
-    kernel = linear.CutlassFp8BlockScaledMMKernel if gpu == "no_deepgemm" else linear.DeepGemmFp8BlockScaledMMKernel
+    def named(kind):  # vLLM 0.36 renamed them
+        return getattr(linear, f"{kind}LinearKernel", None) or getattr(linear, f"{kind}ScaledMMKernel")
+
+    deep_gemm = named("DeepGemmFp8Block").__module__
+    kernel = named({"no_deepgemm": "Cutlass", "mi300": "Triton"}.get(gpu, "DeepGemm") + "Fp8Block")
+    if case.format == "fp8_tensor":
+        kernel = next(each for name, each in vars(linear).items() if name.startswith("PerTensorTorch"))
     return {
+        "vllm.platforms.cpu.CpuPlatform.is_fp8_fnuz": lambda *_: gpu == "mi300",
+        "vllm.platforms.cpu.CpuPlatform.fp8_dtype": lambda *_: getattr(
+            torch, "float8_e4m3fn" + "uz" * (gpu == "mi300")
+        ),
         f"{LAYERS}.fused_moe.experts.deep_gemm_moe.get_mk_alignment_for_contiguous_layout": lambda: [128, 128],
         f"{linear.__name__}.choose_scaled_mm_linear_kernel": lambda **_: kernel,
-        f"{linear.__name__}.scaled_mm.deep_gemm.is_deep_gemm_supported": lambda: True,
-        f"{linear.__name__}.scaled_mm.deep_gemm.is_deep_gemm_e8m0_used": lambda: True,
+        f"{deep_gemm}.is_deep_gemm_supported": lambda: True,
+        f"{deep_gemm}.is_deep_gemm_e8m0_used": lambda: True,
         f"{LAYERS}.quantization.utils.fp8_utils.is_deep_gemm_e8m0_used": lambda: True,
         f"{LAYERS}.quantization.utils.fp8_utils.transform_sf_into_required_layout": transform,
     }
@@ -126,7 +171,8 @@ def start(folder, ranks=1):
 
 
 def _config(folder, ranks):
-    arguments = EngineArgs(model=str(folder), enforce_eager=True, max_model_len=256, skip_tokenizer_init=True)
+    online = {"quantization": "fp8_per_block"} if folder.parent.name.endswith("fp8_online") else {}
+    arguments = EngineArgs(model=str(folder), enforce_eager=True, max_model_len=256, skip_tokenizer_init=True, **online)
     arguments.tensor_parallel_size, arguments.enable_expert_parallel = ranks, ranks > 1
     with mock.patch("vllm.config.model.ModelConfig._verify_quantization", _keep_quantization):
         return arguments.create_engine_config()
@@ -134,5 +180,5 @@ def _config(folder, ranks):
 
 def _keep_quantization(config):
     """vLLM refuses GPU formats on a CPU."""
-    method = getattr(config.hf_config, "quantization_config", {}).get("quant_method")
+    method = getattr(config.hf_config, "quantization_config", {}).get("quant_method", config.quantization)
     config.quantization = "modelopt_fp4" if method == "modelopt" else method

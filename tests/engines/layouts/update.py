@@ -6,6 +6,7 @@ Usage: `python -m layouts.update PLAN`, where test_layouts.py writes PLAN. The r
 import importlib
 import json
 import logging
+import re
 import sys
 import time
 import traceback
@@ -26,7 +27,7 @@ from . import gpu_libraries
 from .cases import Case
 
 
-def run(engine, folder, stream, socket):
+def run(engine, case, folder, stream, socket):
     """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check.
 
     Last, take a relative delta without files, and verify the result against the signed sums. A second engine, whose
@@ -40,9 +41,15 @@ def run(engine, folder, stream, socket):
     before, size = addresses(worker.model), _size(paths[1], None)
     result = {"reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
 
+    def generate():
+        if case.dispatcher:
+            engine.dispatch(worker.model)
+
     def call(command, worker=worker):
-        while (reply := worker.handle(msgspec.json.encode(command).decode())).pending:
-            time.sleep(0.01)
+        generate()
+        with mock.patch.object(probe, "breathe", generate):
+            while (reply := worker.handle(msgspec.json.encode(command).decode())).pending:
+                time.sleep(0.01)
         assert not reply.error, reply.error
         return reply
 
@@ -75,6 +82,9 @@ def run(engine, folder, stream, socket):
         result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
         result["mismatched"] += verified.mismatched
         result |= {"unchecked": verified.repacked, "scales_changed": any("scale" in name for name in delta)}
+    result["keeps_tokens"] = any(re.search("handle|topk_ids", key.attribute) for key in held_tensors(worker.model, 8))
+    result["causes"] = [f"{each.example} {each.cause} {each.remedy}" for each in worker._map.reload_causes()]
+    result["fnuz"] = any(each.dtype == torch.float8_e4m3fnuz for each in worker.model.parameters())
     result["searches_each_delta"] = sorted(worker._warm - worker._check._findings.derived)
     result["moved"] = [".".join(key) for key, address in addresses(worker.model).items() if before[key] != address]
     return result
@@ -103,11 +113,11 @@ def main(file):
         log = logging.getLogger("patchswarm.daemon.engines.placement.layout")
         try:
             with engine.layout(case), mock.patch.object(log, "warning") as warning:
-                results[case.name] = run(engine, file.parent / stream, stream, plan["socket"])
+                results[case.name] = run(engine, case, file.parent / stream, stream, plan["socket"])
             results[case.name]["warnings"] = [each.args[0] % each.args[1:] for each in warning.call_args_list]
         except Exception:
             results[case.name] = {"error": traceback.format_exc()}
-    file.with_name("results.json").write_text(json.dumps(results))
+        file.with_name("results.json").write_text(json.dumps(results))
 
 
 if __name__ == "__main__":
