@@ -9,7 +9,9 @@ from typing import Any
 def register() -> None:
     """Connect vLLM's capture to its CPU model runner, if --enable-return-routed-experts is given."""
     config = importlib.import_module("vllm.config.vllm").VllmConfig
-    unsupported = config._get_standalone_cpu_model_runner_unsupported_features  # noqa: SLF001
+    unsupported = getattr(config, "_get_standalone_cpu_model_runner_unsupported_features", None)
+    if unsupported is None:  # 0.33 has another runner
+        return
     config._get_standalone_cpu_model_runner_unsupported_features = lambda self: [  # noqa: SLF001
         each for each in unsupported(self) if "routed-expert" not in each
     ]

@@ -22,7 +22,7 @@ def register() -> None:
     linear = importlib.import_module("vllm.model_executor.kernels.linear")
     utilities = importlib.import_module("vllm.model_executor.layers.quantization.utils.fp8_utils")
     habit = os.environ.get("FP8_TEST_KERNEL")
-    base: Any = linear.Fp8BlockScaledMMLinearKernel
+    base: Any = getattr(linear, "Fp8BlockLinearKernel", None) or linear.Fp8BlockScaledMMLinearKernel  # before 0.36
 
     class DequantizingKernel(base):  # type: ignore[misc]  # vLLM is only in the engine's environment
         apply_input_quant = False
