@@ -21,10 +21,8 @@ from ...client.delta import Delta
 from ..checkpoint import Format
 from .devices import Devices
 from .parameter_patcher import Elements, Group, Patcher
-from .sums.plan import Plan, Plans, by_target
-from .sums.plan import Sums as Sums
-from .sums.sweep import Cursor as Cursor
-from .sums.sweep import Sweep
+from .sums.plan import Plan, Plans, Sums, by_target
+from .sums.sweep import Cursor, Sweep
 from .sums.torch_kernel import narrowed
 from .table import Kind, offsets
 from .tracing import Axis, Indices, Placement

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
 import platform
 import subprocess
@@ -266,6 +267,7 @@ def inside(options: argparse.Namespace) -> int:
 
 def device(options: argparse.Namespace) -> int:
     """Count what verification downloads."""
+    logging.getLogger("patchswarm.daemon.engines.placement.devices").disabled = True  # no Triton is expected here
     document = {name: engine_device.measure(layout) for name, layout in engine_device.LAYOUTS.items()}
     table = Table("a rank's shard of 16 tensors", *document["BF16"], box=None)
     for name, figures in document.items():

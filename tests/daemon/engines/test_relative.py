@@ -195,11 +195,8 @@ async def test_every_probed_layout_takes_steps_and_finds_a_flipped_bit(rig, devi
     if layout == "padding cleared":  # its index tensor is on the host
         convert = repacking.on_weight(lambda w: torch.nn.functional.pad(w[..., :13], (0, 3)))
     versions = drifting(lambda seed: repacking.checkpoint(seed, dtype), 2)
-    engine = repacking.Engine(convert, versions[0])
-    if device == "cuda" and layout == "second copy":
-        for each in engine.layers:
-            each.extra = each.extra.cuda()
-    await rig.start([Repacking(engine.to(device))], versions)
+    engine = repacking.Engine(lambda layer: convert(layer.to(device)), versions[0])
+    await rig.start([Repacking(engine)], versions)
     assert not (await rig.step()).reload
     assert engine.bits() == repacking.Engine(convert, versions[1]).bits()
     assert await rig.verify() == []
