@@ -171,6 +171,8 @@ class LayoutInfo(msgspec.Struct, frozen=True, kw_only=True):
     unused: tuple[str, ...] = ()
     """Name patterns of the tensors that no rank loads."""
     unused_bytes: int = 0
+    device: str = ""
+    """How the ranks sum and address their parameters, such as "cuda: Triton sums, flat view"."""
 
 
 class Holdings(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -226,6 +228,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Why this relative delta cannot be committed. An `error` would hide a mismatch that the ranks' sums show."""
     holdings: tuple[Holdings, ...] = ()
     """Of the target and its drafts, after `Inspect` or on request. An older plugin sends none."""
+    device: str = ""
+    """This rank's part of `LayoutInfo.device`."""
     calibrated: bool = False
     """This command has calibrated the model, so its holdings may have changed."""
     checksums: dict[str, str] = {}

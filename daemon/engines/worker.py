@@ -31,8 +31,8 @@ from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
 from .placement.parameter_patcher import Elements, WeightMap
-from .placement.readback import Cursor
 from .placement.repacker import Repacker
+from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
     DIFFERS,
     Bucket,
@@ -51,6 +51,7 @@ from .plugin_protocol import (
     Stage,
     Verify,
 )
+from .refused_options import FORBIDDEN
 from .relative import Movement, NotRelativeError, RelativeMap, Stepping, SumPass
 from .slices import SLICE_S, Job, aside
 
@@ -236,7 +237,8 @@ class Worker(ABC):
         if self.asleep and not isinstance(command, Describe):
             raise UpdateRefusedError("the engine is asleep")
         if self.refusal and not isinstance(command, Describe):  # a gateway would go on without a silent plugin
-            raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
+            remedy = "" if self.refusal.startswith(FORBIDDEN) else "; restart it without that option"
+            raise UpdateRefusedError(self.refusal + remedy)
         if not isinstance(command, Describe | Continue):
             self._abandon()
         if self._staging is not None and self._staging[0] != command and _found_wrong(self._staging[1]):
@@ -246,7 +248,8 @@ class Worker(ABC):
                 found = fingerprints(self.model, self.kv_addresses)
                 return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in found})
             case Describe(holdings=True):
-                return msgspec.structs.replace(self._describe(), holdings=self._holdings)
+                device = self._map.device_path if self._map else ""
+                return msgspec.structs.replace(self._describe(), holdings=self._holdings, device=device)
             case Describe():
                 pass
             case Continue():
@@ -520,11 +523,12 @@ class Worker(ABC):
             derived = derived_tensors(self.model, self._map)
             self._apply(self._map, staged, path, reload=command.reload)
             # A wrong delta, base or file would differ from the reload too, and be remembered as a stale module.
-            _refuse(Comparison("").advance(self._map, self.open(path), sliced=False).mismatched)
+            mismatched = self._thread.submit(self._map.snapshot(self.open(path)))
             patched = fingerprints(self.model, self.kv_addresses)
         finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
             with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                 self.reload(path, None)
+        _refuse(mismatched.result())
         differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses))
         record = partial(self._check.record, staged.uncompared, differing, derived)
         self._probe_again(self._map)

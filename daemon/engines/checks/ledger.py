@@ -11,7 +11,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from ..placement.readback import Sums
+from ..placement.sums.plan import Sums
 from ..placement.table import PlacementTable, merged
 from ..placement.tracing import Axis, Indices, pattern
 from ..plugin_protocol import Bucket, Region

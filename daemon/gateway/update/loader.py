@@ -187,8 +187,10 @@ class Loader:
 
     async def _read_layout(self) -> bool:
         """Ask the workers for `layout`. Return False if they hold only a part of the model."""
-        found = await self._coverage(await self._engine.call_plugin(Describe(holdings=True)), self._settings)
-        self.layout = found.layout if found else None
+        replies = await self._engine.call_plugin(Describe(holdings=True))
+        found = await self._coverage(replies, self._settings)
+        device = "; ".join(sorted({reply.device for reply in replies} - {""}))
+        self.layout = msgspec.structs.replace(found.layout, device=device) if found else None
         return not (found and found.gap)
 
     async def _coverage(self, replies: list[Reply], settings: model_config.Settings) -> coverage.Coverage | None:

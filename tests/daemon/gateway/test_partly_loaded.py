@@ -69,6 +69,7 @@ async def test_the_layout_follows_the_delta_check_and_costs_other_steps_nothing(
             layout = await publish(version)
             assert (layout.total_bytes, layout.patched_bytes) == (size(), size() - reloaded)
             assert sum(cause.size_bytes for cause in layout.causes) == reloaded
+        assert layout.device.startswith("cpu")
         await publish(3)
         vllm.calls.clear()
         assert await publish(4) == layout
