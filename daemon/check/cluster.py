@@ -94,10 +94,9 @@ class Cluster:
                 "start-timeout": f"{timeout_s:f}s",
             }
             words = [word for name, value in options.items() for word in (f"--{name}", value)]
-            url, timeout = f"http://{HOST}:{port}", aiohttp.ClientTimeout(timeout_s)
             async with (
                 self._run("serve", *words, *arguments) as process,
-                aiohttp.ClientSession(url, headers=headers, timeout=timeout) as session,
+                aiohttp.ClientSession(f"http://{HOST}:{port}", headers=headers) as session,
             ):
                 host = Host(process, session, self.log, timeout_s, self._show)
                 await host.started(self.version)

@@ -15,6 +15,9 @@ Generation = Sequence[tuple[str, float]]
 
 _MARGIN: Final = 3.0
 """Logprobs may differ by so many times the most that fresh engines differ from themselves."""
+_CLEAR: Final = 2.0
+_TIE: Final = 1e-6
+"""What another token counts as if its logprob is the same."""
 _MAX_NAMED: Final = 20
 
 
@@ -23,9 +26,9 @@ class Observation:
     """What one engine computes and holds at one version."""
 
     rounds: Sequence[Sequence[Generation]]
-    """Repetitions of the same requests."""
+    """Repetitions of the same requests, at least one on each replica."""
     checksums: Mapping[str, tuple[str, ...]]
-    """The ranks' checksums of each tensor that requests leave unchanged."""
+    """The ranks' checksums of each tensor. They are empty if requests change it."""
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,12 +36,21 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
     tensors: int
     """How many were compared."""
+    skipped: int
+    """How many change with requests or starts, or exist in only one of the engines."""
     differing: int
     examples: list[str]
     distance: float
     tolerance: float
+    noise: float
+    """The most that fresh engines differ from themselves."""
     effect: float
-    """The distance that the update should have caused. Unless it exceeds the tolerance, logprobs prove little."""
+    """The distance between the weights before and after the update."""
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether logprobs can tell the old weights from the new ones."""
+        return self.effect > _CLEAR * self.noise
 
     @property
     def problem(self) -> str:
@@ -57,27 +69,30 @@ def compare(updated: Observation, fresh: Sequence[Observation], earlier: Sequenc
 
     Only fresh starts set the tolerance, so an update cannot excuse itself by making the engine erratic.
     """
-    names, noise = updated.checksums.keys() & fresh[0].checksums.keys(), 0.0
+    names, noise = {name for name, own in updated.checksums.items() if own and fresh[0].checksums.get(name)}, 0.0
     for starts in (fresh, earlier):
         names = {name for name in names if len({each.checksums.get(name) for each in starts}) == 1}
         pairs = itertools.combinations([one for each in starts for one in each.rounds], 2)
         noise = max([noise, *itertools.starmap(_distance, pairs)])
     differing = sorted(name for name in names if updated.checksums[name] != fresh[0].checksums[name])
+    effect, distances = statistics.median(_distances(earlier[0], fresh)), _distances(updated, fresh)
+    halfway = max(noise + effect, _MARGIN * noise) / 2
     return Comparison(
         tensors=len(names),
+        skipped=len(updated.checksums.keys() | fresh[0].checksums.keys()) - len(names),
         differing=len(differing),
         examples=differing[:_MAX_NAMED],
-        distance=_distance_to_nearest(updated, fresh),
-        tolerance=_MARGIN * noise,
-        effect=_distance_to_nearest(earlier[0], fresh),
+        # The median forgives a kernel that rounds differently now and then, but must not hide one stale replica.
+        distance=max(distances) if max(distances) > halfway else statistics.median(distances),
+        tolerance=min(_MARGIN * noise, halfway) if effect > _CLEAR * noise else _MARGIN * noise,
+        noise=noise,
+        effect=effect,
     )
 
 
-def _distance_to_nearest(observed: Observation, others: Sequence[Observation]) -> float:
-    """The median forgives a kernel that rounds differently only now and then."""
-    return statistics.median(
-        min(_distance(own, other) for each in others for other in each.rounds) for own in observed.rounds
-    )
+def _distances(observed: Observation, others: Sequence[Observation]) -> list[float]:
+    """Return how far each round is from the nearest one of the others."""
+    return [min(_distance(own, other) for each in others for other in each.rounds) for own in observed.rounds]
 
 
 def _distance(first: Sequence[Generation], second: Sequence[Generation]) -> float:
@@ -85,7 +100,7 @@ def _distance(first: Sequence[Generation], second: Sequence[Generation]) -> floa
     differences = []
     for ours, theirs in zip(first, second, strict=True):
         for (token, logprob), (other_token, other_logprob) in zip(ours, theirs, strict=False):
-            differences.append(abs(logprob - other_logprob))
+            differences.append(abs(logprob - other_logprob) or _TIE * (token != other_token))
             if token != other_token:
                 break
     return statistics.fmean(differences)

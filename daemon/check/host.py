@@ -17,9 +17,9 @@ import msgspec
 
 from ..config.units import format_duration
 from ..errors import DaemonError, Exit
+from ..gateway.drivers.base import RANK_HEADER
 from ..gateway.status import Status
 from ..runtime.threads import first
-from ..serve.engine import EngineStartError
 from ..serve.engine_output import find_cause
 from ..serve.processes import Process
 from .comparison import Generation, Observation
@@ -38,6 +38,8 @@ _REPEATS: Final = 3
 _CLIENTS: Final = 3
 _FAILURE_S: Final = 5.0
 """How long a failed update is watched. The gateway repeats one that had a passing cause after a second."""
+_LIMIT_STARTS: Final = 4
+"""A version may take so many times --start-timeout. Its files come first, and a load may last three starts."""
 _TAIL_BYTES: Final = 1 << 18
 
 
@@ -45,6 +47,12 @@ class CheckFailedError(DaemonError):
     """The engine has started, but an update or a request failed, or gave a wrong result."""
 
     exit = Exit.CHECK
+
+
+class NoVerdictError(DaemonError):
+    """The check cannot tell whether updates are correct."""
+
+    exit = Exit.ENGINE
 
 
 class _HeldError(CheckFailedError):
@@ -64,17 +72,18 @@ class Host:
         """How many requests of `traffic` have ended well."""
 
     async def started(self, version: int) -> None:
-        """Wait for the engine's start. Raises EngineStartError."""
+        """Wait until the engine has started and answers the check's kind of request. Raises NoVerdictError."""
         try:
             await self.serving(version)
+            self._model = (await self._ask("GET", "/v1/models"))["data"][0]["id"]
+            await self._generate(max(_PROMPTS, key=len), _CLIENTS * _TOKENS)
         except CheckFailedError as error:
-            raise EngineStartError(error.args[0], remedy="") from None
-        self._model = (await self._ask("GET", "/v1/models"))["data"][0]["id"]
+            raise NoVerdictError(error.args[0]) from None
 
     async def serving(self, version: int) -> None:
         """Wait until the engine serves a version, and `status` has the report of that update."""
         began_s = fine_s = time.monotonic()
-        limit_s = 2 * self._timeout_s  # the files come first, and `serve` explains a slow start better
+        limit_s = _LIMIT_STARTS * self._timeout_s
         while await self._process.wait_for(POLL_S) is None:
             with contextlib.suppress(CheckFailedError):  # it does not listen yet, or is about to exit
                 await self.look()
@@ -88,8 +97,9 @@ class Host:
                 raise CheckFailedError(failure)
             doing = next(iter(status.reasons), "the engine is being updated" if self._version else "starting")
             if now_s - began_s > limit_s:
-                raise CheckFailedError(f"version {version} was not served within {format_duration(limit_s)}: {doing}")
-            self._show(doing)
+                late = f"version {version} was not served within {format_duration(limit_s)}: {doing}"
+                raise NoVerdictError(late, remedy="raise --start-timeout")
+            self._show(doing.removeprefix("the engine is not available: "))
         raise CheckFailedError(last_error(self._log))
 
     async def look(self) -> None:
@@ -116,10 +126,12 @@ class Host:
         await asyncio.gather(*(self._generate(prompt, 2 * _TOKENS) for prompt in _PROMPTS))
         before = await self._checksums()
         # One request at a time, because the rounding depends on the batch.
-        rounds = [[await self._generate(prompt, _TOKENS) for prompt in _PROMPTS] for _ in range(_REPEATS)]
+        count = self.status.replicas
+        routes = [{RANK_HEADER: str(each % count)} if count > 1 else {} for each in range(max(_REPEATS, count))]
+        rounds = [[await self._generate(prompt, _TOKENS, route) for prompt in _PROMPTS] for route in routes]
         after = await self._checksums()
         await self.look()
-        return Observation(rounds, {name: value for name, value in after.items() if before.get(name) == value})
+        return Observation(rounds, {name: value if before.get(name) == value else () for name, value in after.items()})
 
     async def _checksums(self) -> dict[str, tuple[str, ...]]:
         if self.status.layout is None:
@@ -134,11 +146,11 @@ class Host:
                 found.setdefault(name, []).append(checksum)
         return {name: tuple(sorted(each)) for name, each in found.items()}  # replicas answer in any order
 
-    async def _generate(self, prompt: str, tokens: int) -> Generation:
+    async def _generate(self, prompt: str, tokens: int, headers: dict[str, str] | None = None) -> Generation:
         version = self._version
         body = {"model": self._model, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "logprobs": 1}
-        # A cached prefix would change the rounding.
-        answer = await self._ask("POST", "/v1/completions", body | {"ignore_eos": True, "cache_salt": uuid.uuid4().hex})
+        body |= {"ignore_eos": True, "cache_salt": uuid.uuid4().hex}  # a cached prefix would change the rounding
+        answer = await self._ask("POST", "/v1/completions", body, headers)
         try:
             label, logprobs = answer["weight_version_start"], answer["choices"][0]["logprobs"]
             generation = list(zip(logprobs["tokens"], map(float, logprobs["token_logprobs"]), strict=True))
@@ -150,9 +162,11 @@ class Host:
             raise CheckFailedError(f"version {label} gave no tokens, or logprobs that are not finite")
         return generation
 
-    async def _ask(self, method: str, path: str, body: object = None) -> Any:
+    async def _ask(self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None) -> Any:
+        """The gateway limits the time of what it asks the engine, and holds a request through any reload."""
+        timeout = aiohttp.ClientTimeout(self._timeout_s if method == "GET" else None)
         try:
-            async with self._session.request(method, path, json=body) as response:
+            async with self._session.request(method, path, json=body, headers=headers, timeout=timeout) as response:
                 if response.status == 200:
                     return await response.json()
                 text = await response.text(errors="replace")

@@ -114,18 +114,19 @@ async def _check(settings: Settings, folder: Path, progress: _Progress) -> tuple
                 await Procedure(cluster, arguments, command.api_keys, timeout_s, report, progress.begin).run()
 
         try:
-            await first(work(), progress.run())
-        except (DaemonError, StorageError) as error:
+            await first(work(), progress.run(), workspace.watch_space(folder))
+        except (DaemonError, StorageError, OSError) as error:
             code = error.exit if isinstance(error, DaemonError) else Exit.BAD_INPUT
             report.verdict, report.problem = "failed" if code is Exit.CHECK else "incomplete", str(error)
+        else:
+            report.verdict, code = "passed", Exit.OK
+        finally:
             with contextlib.suppress(OSError):  # nothing has started
-                cluster.log.chmod(0o600)
-                progress.say(
-                    f"The log is kept in {cluster.log.rename(f'{folder}.log')}. It may hold the engine's keys."
-                )
-            return report, code
-    report.verdict = "passed"
-    return report, Exit.OK
+                if report.verdict != "passed":
+                    cluster.log.chmod(0o600)
+                    kept = cluster.log.rename(f"{folder}.log")
+                    progress.say(f"The log is kept in {kept}. It may hold the engine's keys.")
+    return report, code
 
 
 def _cancel_on_signals(progress: _Progress) -> None:

@@ -15,12 +15,13 @@ from typing import Final
 from ..runtime.threads import first
 from .cluster import Cluster
 from .comparison import Observation, compare
-from .host import CheckFailedError, Host
+from .host import CheckFailedError, Host, NoVerdictError
 from .report import Report
 
 _ORDINARY_STEPS: Final = 3
 """So many steps must follow the last delta check, whose reload would hide what a delta does wrong."""
 _MAX_STEPS: Final = 12
+_REPEATABLE: Final = {"vllm": "VLLM_BATCH_INVARIANT=1", "sglang": "--enable-deterministic-inference"}
 
 
 @dataclass(frozen=True)
@@ -54,19 +55,22 @@ class Procedure:
             return next((f"after {update}, {text}" for update, text in found.items() if text), "")
 
         for starts in (originals, finals):
-            if problem():
+            if not (text := problem()):
+                break
+            try:
                 async with self._start("again, to see whether its starts differ", "--update", "full") as host:
                     starts.append(await self._observe(host))
                     if starts is originals and problem():
                         await self._reload(host, len(report.steps))
+            except NoVerdictError as error:
+                raise NoVerdictError(f"{text}; a start to confirm that failed: {error}") from None
         if text := problem():
             raise CheckFailedError(text)
-        assert report.after_steps is not None
-        if report.after_steps.effect <= report.after_steps.tolerance:
-            weak = "the steps changed the logprobs no more than they vary by themselves"
-            if not (report.after_steps.tensors and report.after_steps.effect):
-                raise CheckFailedError(f"nothing shows that the engine computes with the new weights: {weak}")
-            report.notes.append(f"The verdict rests on the tensors, because {weak}.")
+        if not (report.after_steps and report.after_steps.is_conclusive):
+            raise NoVerdictError(
+                "nothing differs, but the steps changed the logprobs little more than they vary by themselves",
+                remedy=f"check again with {_REPEATABLE[report.engine]}",
+            )
 
     @contextlib.asynccontextmanager
     async def _start(self, purpose: str, *options: str) -> AsyncIterator[Host]:
@@ -103,7 +107,7 @@ class Procedure:
             steps.append(step := host.status.moves[-1])
             report.layout, report.requests = host.status.layout, host.answered
             _require_no_repair(host)
-            if step.method == "full" and report.layout and report.layout.patched_bytes:
+            if (steps[0].method, step.method) == ("delta", "full") and report.layout and report.layout.patched_bytes:
                 raise CheckFailedError(f"step {len(steps)} fell back to a full reload: {step.reason}")
 
 

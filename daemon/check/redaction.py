@@ -8,12 +8,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 _HIDDEN: Final = "(hidden)"
-_SECRET_NAME: Final = re.compile(r"(key|token)($|[\W_])|keys|secret|passw|credential|auth|header", re.IGNORECASE)
+_SECRET_NAME: Final = re.compile(
+    r"(key|token)($|[\W_])|keys|api.?key|secret|passw|credential|auth|header", re.IGNORECASE
+)
+_PLACE_NAME: Final = re.compile(r"(dir|path|file|addr|address|host|name|model)$")
 _SECRET_OPTIONS: Final = ("--api-key", "--hf-token", "--ssl-keyfile-password")
 """The engines accept abbreviations, which `_SECRET_NAME` would miss."""
 _PLAIN: Final = re.compile(r"[\w.,+-]{0,31}", re.ASCII)
 _URL: Final = re.compile(r"\b[a-z][a-z0-9+]*://(?!127\.0\.0\.1\b)[^\s'\"]+")
-_PATH: Final = re.compile(r"(?<![\w.)/])(?!/v1/|/patchswarm/)(/[^\s/'\"]+)+/")
+_PATH: Final = re.compile(r"(?<![\w.)/])(?!/v1/|/patchswarm/)(/[^\s/'\"]+){2,}")
 _MIN_SECRET: Final = 4
 """A shorter value, such as the 1 of a switch, would match in any text."""
 
@@ -21,8 +24,9 @@ _MIN_SECRET: Final = 4
 class Redaction:
     """Knows the secrets in an engine's arguments and environment."""
 
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], keys: Iterable[str]) -> None:
-        self._secrets = {*keys, *(value for name, value in environment.items() if _SECRET_NAME.search(name))}
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], known: Iterable[str]) -> None:
+        """`known` are other keys and paths to hide."""
+        self._secrets = {*known, *(value for name, value in environment.items() if _SECRET_NAME.search(name))}
         self.arguments: list[str] = []
         """The arguments with only those values that are numbers or short words."""
         name = ""
@@ -34,7 +38,7 @@ class Redaction:
                 self.arguments.append(self._argument(name, argument))
 
     def applied(self, value: Any) -> Any:
-        """Return a JSON value without the secrets, URLs and folder names in its strings."""
+        """Return a JSON value without the secrets, URLs and paths in its strings."""
         if isinstance(value, dict):
             return {name: self.applied(each) for name, each in value.items()}
         if isinstance(value, list | tuple):
@@ -43,12 +47,14 @@ class Redaction:
             return value
         for secret in sorted(self._secrets, key=len, reverse=True):
             value = value.replace(secret, _HIDDEN) if len(secret) >= _MIN_SECRET else value
-        return _PATH.sub(".../", _URL.sub(_HIDDEN, value))
+        return _PATH.sub(_HIDDEN, _URL.sub(_HIDDEN, value))
 
     def _awaits_secret(self, name: str) -> bool:
         return name == "--api-key" and self.arguments[-1] == name
 
     def _argument(self, name: str, text: str) -> str:
+        if text and _PLACE_NAME.search(name) and "/" not in text:  # as a secret, a common word would vanish everywhere
+            return _HIDDEN
         is_cut_short = len(name) > 3 and any(each.startswith(name.replace("_", "-")) for each in _SECRET_OPTIONS)
         is_secret = is_cut_short or bool(_SECRET_NAME.search(name))
         try:

@@ -93,6 +93,7 @@ def _layout(layout: LayoutInfo) -> Iterator[Row]:
 
 def _comparison(found: Comparison) -> str:
     tensors = f"{found.tensors - found.differing} of {found.tensors} tensors equal a fresh start's."
+    tensors += f" Another {found.skipped} vary by themselves, and are left out." if found.skipped else ""
     logprobs = (
         f"differ by {found.distance:.2g}, and {found.tolerance:.2g} is allowed" if found.distance else "are equal"
     )

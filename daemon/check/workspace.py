@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
+import hashlib
 import os
 import shutil
 import tempfile
@@ -23,12 +25,15 @@ _LOCK: Final = "check.lock"
 _SLOT_SHARE: Final = 1.25
 """One slot with its undo journal and the patches, as a multiple of the model's size."""
 _FIXED_BYTES: Final = 256 << 20
+_FULL_BYTES: Final = 64 << 20
+_LARGER: Final = "give --work-dir a folder on a larger disk"
 
 
 @contextlib.contextmanager
 def temporary_folder(parent: Path) -> Iterator[Path]:
     """Yield a private folder, and delete it afterwards. Also delete those of checks that were killed on this host."""
-    prefix = f"patchswarm-check-{os.uname().nodename[:40]}-"  # a lock may be invisible to other hosts
+    host = hashlib.sha256(os.fsencode(os.uname().nodename)).hexdigest()[:8]  # other hosts may not see a lock
+    prefix = f"patchswarm-check-{host}-"
     try:
         parent.mkdir(parents=True, exist_ok=True)
         for each in parent.glob(f"{prefix}{'?' * 8}/{_LOCK}"):
@@ -77,6 +82,13 @@ def require_space(folder: Path, model_bytes: int, slots: int) -> int:
     if need > free:
         raise BadInputError(
             f"{folder} has {format_size(free)} free, but the check of this model needs {format_size(need)}",
-            remedy="give --work-dir a folder on a larger disk",
+            remedy=_LARGER,
         )
     return need
+
+
+async def watch_space(folder: Path) -> None:
+    """Raise BadInputError once the disk is full. The daemons would wait for room."""
+    while shutil.disk_usage(folder).free > _FULL_BYTES:  # noqa: ASYNC110 -- there is no event for that
+        await asyncio.sleep(1)
+    raise BadInputError(f"the disk of {folder} is full", remedy=_LARGER)

@@ -28,7 +28,7 @@ _WORK_DIR: Final = "/var/tmp"  # noqa: S108 -- it gets a private folder, and /tm
     "--work-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help=f"Where the temporary files go, which take 2.5 times the model's size.  [default: $TMPDIR or {_WORK_DIR}]",
+    help=f"Where the temporary files go, usually 2.5 times the model's size.  [default: $TMPDIR or {_WORK_DIR}]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print a report without secrets, for a bug report.")
 def check(
@@ -67,9 +67,10 @@ def check(
     )
     report, code = main.run(settings, _say)
     if as_json:
-        redaction = Redaction(arguments, os.environ, command.api_keys)
+        places = settings.model, settings.work_dir, command.program.parent.parent
+        redaction = Redaction(arguments, os.environ, [*command.api_keys, *map(str, places)])
         report.arguments = redaction.arguments
-        console.print_json(redaction.applied(msgspec.to_builtins(report)))
+        console.print_json(redaction.applied(msgspec.to_builtins(report)) | {"verdict": report.verdict})
     else:
         click.secho(f"\n{console.printable(report.headline())}\n", bold=True)
         for subject, text in report.rows():

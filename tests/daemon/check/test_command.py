@@ -14,6 +14,7 @@ from support.serving import alive, descendants
 torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import save  # noqa: E402
 
+pytestmark = pytest.mark.timeout(900)
 KEY = "sk-very-secret"
 
 
@@ -43,7 +44,7 @@ class Check:
         before = self.stamps()
         with self.start(*arguments) as process:
             try:
-                output, errors = process.communicate(timeout=280)
+                output, errors = process.communicate(timeout=800)
             finally:
                 process.kill()
         print(output, errors, *(log.read_text()[-6000:] for log in self.work.glob("*.log")))
@@ -110,6 +111,7 @@ def test_a_wrong_result_fails(check, fault, problem):
     assert problem in report["problem"]
 
 
+@pytest.mark.extended
 def test_an_engine_that_does_not_start_gives_its_error_and_leaves_the_log(check):
     code, report = check.report("start")
     assert (code, report["verdict"]) == (12, "incomplete")
@@ -129,7 +131,7 @@ def test_a_signal_leaves_no_process_and_at_most_a_folder_that_the_next_check_del
         assert process.wait() == (130 if number == signal.SIGINT else -number)
     while number == signal.SIGKILL and alive(started):
         time.sleep(0.1)
-    assert (alive(started), len(list(check.work.iterdir()))) == ([], number == signal.SIGKILL)
+    assert (alive(started), len(list(check.work.glob("*/head")))) == ([], number == signal.SIGKILL)
     (check.model / "config.json").unlink()
     assert check.run()[0] == 3
 

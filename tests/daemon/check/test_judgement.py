@@ -21,6 +21,8 @@ OLD = seen(-9, -9, -9)
         pytest.param(seen(-1, -1.01, -1), [seen(-1, -1, -1)], [OLD], True, id="a rare rounding"),
         pytest.param(seen(*[-1.02] * 3), [seen(-1, -1.01, -1)], [OLD], True, id="within the noise"),
         pytest.param(seen(*[-1.05] * 3), [seen(-1, -1.01, -1)], [OLD], False, id="beyond the noise"),
+        pytest.param(seen(-1, -1, -9), [seen(-1, -1, -1)], [OLD], False, id="one stale replica"),
+        pytest.param(OLD, [seen(-1, -3.5, -2)], [OLD], False, id="old weights behind noisy kernels"),
         pytest.param(seen(-1, -2, -3), [seen(-1, -1, -1)], [OLD], False, id="erratic only after the update"),
         pytest.param(seen(*[-1.01] * 3), [seen(-1, -1, -1)], [OLD, seen(-9.01)], True, id="tuned at each start"),
         pytest.param(seen(-1, w="1"), [seen(-1, w="2"), seen(-1, w="2")], [OLD], False, id="another tensor"),
@@ -29,6 +31,11 @@ OLD = seen(-9, -9, -9)
 )
 def test_only_what_fresh_starts_repeat_must_be_equal(updated, fresh, earlier, passes):
     assert (compare(updated, fresh, earlier).problem == "") is passes
+
+
+def test_logprobs_that_vary_as_much_as_the_update_moves_them_prove_nothing():
+    assert not compare(OLD, [seen(-1, -6)], [OLD]).is_conclusive
+    assert not compare(OLD, [OLD], [OLD]).is_conclusive
 
 
 def test_generations_are_compared_up_to_their_first_other_token():
@@ -48,6 +55,7 @@ def test_generations_are_compared_up_to_their_first_other_token():
         "--kv-transfer-config.extra.auth_token hunter2",
         "--otlp-traces-endpoint https://me:hunter2@example.org",
         "--download-dir /home/hunter2",
+        '--extra {"apiKeyId":"hunter2"}',
         '--broken {"token":hunter2',
     ],
 )
@@ -61,4 +69,4 @@ def test_ordinary_settings_stay_and_variables_urls_and_folders_go():
     redaction = Redaction(arguments, {"HF_TOKEN": "hunter2", "USE_AUTH": "1"}, ["from-yaml"])
     assert redaction.applied(redaction.arguments) == arguments
     text = "POST /v1/completions 1: hunter2 from-yaml s3://bucket/a in /home/me/model/config.json"
-    assert redaction.applied(text) == "POST /v1/completions 1: (hidden) (hidden) (hidden) in .../config.json"
+    assert redaction.applied(text) == "POST /v1/completions 1: (hidden) (hidden) (hidden) in (hidden)"
