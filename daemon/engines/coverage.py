@@ -26,8 +26,11 @@ _NUMBER: Final = r"(?<![^.])(0|[1-9][0-9]{0,8})(?![^.])"
 _ANY_NUMBER: Final = re.compile(_NUMBER)
 _LAST_NUMBER: Final = re.compile(f"(.*){_NUMBER}(.*)")
 _EXPERT: Final = re.compile(r"(?<=experts\.)[0-9]+")
-_BESIDE_DECODER: Final = re.compile(r"vis(ion|ual)|\bvit\b|\bvpm\b|image|audio|speech|talker|encoder|mtp|nextn|eh_proj")
-_TABLE: Final = re.compile(r"emb|head|wte|output\.weight|output_layer")
+_BESIDE_DECODER: Final = re.compile(
+    r"vis(ion|ual)|\bvit\b|\bvpm\b|image|audio|speech|talker|(?<!transformer\.)encoder|mtp|nextn|eh_proj"
+)
+"""ChatGLM calls its decoder `transformer.encoder`."""
+_TABLE: Final = re.compile(r"emb|head|wte|output\.weight|output_layer|proj_out")
 _POSITIONS: Final = re.compile(r"position|pos_emb|wpe|rotary|rope")
 _MAX_PATTERNS: Final = 50
 
@@ -53,7 +56,8 @@ class _Report(msgspec.Struct, frozen=True):
     series: list[tuple[str, tuple[int, ...], str, int]]
     """Tensors whose names differ only in their last number: the text before it, the numbers, the text after it, and
     the index of their holding. A name without a number has -1."""
-    missing: str
+    missing: Sequence[str]
+    layers: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +84,8 @@ class Coverage:
     """What the model needs and no rank loads, or ""."""
 
 
-def pack(tensors: Iterable[tuple[str, Holding]], missing: str = "") -> str:
-    """Encode one rank's holdings. `missing` is a weight matrix of its model into which nothing is loaded."""
+def pack(tensors: Iterable[tuple[str, Holding]], missing: Sequence[str] = (), layers: int | None = None) -> str:
+    """Encode one rank's holdings, its weight matrices into which nothing is copied, and its model's layer count."""
     indexes: dict[Holding, int] = {}
     numbers: dict[tuple[str, str, int], list[int]] = {}
     for name, holding in tensors:
@@ -90,11 +94,12 @@ def pack(tensors: Iterable[tuple[str, Holding]], missing: str = "") -> str:
         for each in dict.fromkeys((Holding(holding.shape, holding.size_bytes), holding)):
             numbers.setdefault((before, after, indexes.setdefault(each, len(indexes))), []).append(int(number))
     series = [(before, tuple(sorted(own)), after, index) for (before, after, index), own in numbers.items()]
-    return base64.b64encode(zlib.compress(msgspec.msgpack.encode(_Report(list(indexes), series, missing)))).decode()
+    report = _Report(list(indexes), series, missing, layers)
+    return base64.b64encode(zlib.compress(msgspec.msgpack.encode(report))).decode()
 
 
-def combine(reports: Iterable[Holdings], layers: int | None = None) -> Coverage:
-    """Combine the reports of all ranks and drafts. `layers` is the config's number of them. Raises ValueError."""
+def combine(reports: Iterable[Holdings], layers: int | None = None, *, own_head: bool = False) -> Coverage:
+    """Combine the reports of all ranks and drafts. The other arguments are the config's. Raises ValueError."""
     series: dict[tuple[str, tuple[int, ...], str], set[tuple[Holding, bool]]] = {}
     missing: set[str] = set()
     for each in dict.fromkeys(reports):
@@ -105,8 +110,10 @@ def combine(reports: Iterable[Holdings], layers: int | None = None) -> Coverage:
                 held.add((report.holdings[index], each.draft))
         except (zlib.error, msgspec.DecodeError, IndexError) as error:
             raise ValueError(str(error)) from None
-        if report.missing and not each.draft:
-            missing.add(report.missing)
+        if not each.draft:  # a model with tied embeddings may build a head that it never uses
+            missing.update(name for name in report.missing if own_head or "head" not in name)
+            if layers and report.layers:  # the engine's options can shorten a model on purpose
+                layers = min(layers, report.layers)
     indexes: dict[frozenset[tuple[Holding, bool]], int] = {}
     keys: dict[str, tuple[int, ...]] = {}
     for (before, numbers, after), held in series.items():
@@ -166,26 +173,34 @@ def _gaps(
     kinds = {(_ANY_NUMBER.sub("*", name), shape) for name, shape in siblings}
     decoder, unfed = _decoder(tensors, traced_layers, layers), set(map(_block, missing))
     with_experts = {_layer(name) for name, _ in siblings if "experts." in name and "shared" not in name}
+    untraced = [name for name, each in tensors.items() if each.share and not each.traced]
+    unfed -= set(map(_block, untraced))  # those may fill it, together with a tensor that the loader has put aside
+    no_experts = {_layer(name)[1] for name in missing if ".experts." in name}
+    no_experts -= {_layer(name)[1] for name in untraced if ".experts." in name}
     for name in short:
         tensor, layer = tensors[name], _layer(name)
         if tensor.traced:
             is_gap = not (tensor.lacks_only_end and tensor.share > 0.5 and _TABLE.search(name))  # a padded vocabulary
-        elif name in missing:
-            is_gap = "head" not in name  # a model with tied embeddings may build a head that it never uses
         elif (_EXPERT.sub("*", name), tensor.shape) in siblings:
             is_gap = True
+        elif "scale" in name:
+            is_gap = False
+        elif _block(name) in unfed:
+            is_gap = name in missing or layer in decoder
         else:
-            is_needed = layer not in traced_layers or _block(name) in unfed
-            is_needed |= ".experts." in name and layer not in with_experts
-            is_gap = is_needed and layer in decoder and (_ANY_NUMBER.sub("*", name), tensor.shape) in kinds
+            lacks_experts = ".experts." in name and layer not in with_experts
+            is_sure = (_ANY_NUMBER.sub("*", name), tensor.shape) in kinds or (lacks_experts and layer[1] in no_experts)
+            is_gap = is_sure and layer in decoder and (lacks_experts or layer not in traced_layers)
         if is_gap:
             yield name
 
 
 def _is_weight(name: str, tensor: _Tensor) -> bool:
-    """Leave out vectors, scales, tables of positions and other towers, which loaders cut to size."""
+    """Leave out vectors, loaded scales, tables of positions and other towers, which loaders cut to size."""
     is_matrix = sum(size > 1 for size in tensor.shape) > 1
-    return is_matrix and not ("scale" in name or _POSITIONS.search(name) or _BESIDE_DECODER.search(name))
+    return is_matrix and not (
+        ("scale" in name and tensor.traced) or _POSITIONS.search(name) or _BESIDE_DECODER.search(name)
+    )
 
 
 def _decoder(tensors: Mapping[str, _Tensor], traced: set[tuple[str, int]], layers: int | None) -> set[tuple[str, int]]:

@@ -7,7 +7,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -313,7 +313,7 @@ class Worker(ABC):
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
-            self._traced = self._traced or (holdings.report(weights, {}),)
+            self._traced = self._traced or (holdings.report(self.model, weights, {}),)
         complete = not (weights.trace.unfilled or weights.trace.opaque)
         return Reply(complete=complete, missing=weights.missing(), starved=bool(weights.starved), holdings=self._traced)
 
@@ -379,7 +379,7 @@ class Worker(ABC):
                 with aside():
                     weights.compile()
                     if causes or weights is not self._inspected or not self._traced:
-                        self._holdings = (holdings.report(weights, causes, reloads_parts=in_parts),)
+                        self._holdings = (holdings.report(self.model, weights, causes, reloads_parts=in_parts),)
                     else:
                         self._holdings = self._traced
                     relative = _prepare_relative(weights, checkpoint) if keep else _UNPREPARED
@@ -519,15 +519,17 @@ class Worker(ABC):
                 summing[1].result().move(staged.movement)
                 self._summing = summing
             return self._describe()
-        try:
-            derived = derived_tensors(self.model, self._map)
-            self._apply(self._map, staged, path, reload=command.reload)
-            # A wrong delta, base or file would differ from the reload too, and be remembered as a stale module.
-            mismatched = self._thread.submit(self._map.snapshot(self.open(path)))
-            patched = fingerprints(self.model, self.kv_addresses)
-        finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
-            with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
-                self.reload(path, None)
+        with contextlib.ExitStack() as reading:
+            try:
+                derived = derived_tensors(self.model, self._map)
+                self._apply(self._map, staged, path, reload=command.reload)
+                # A wrong delta, base or file would differ from the reload too, and be taken for a stale module.
+                mismatched = self._thread.submit(self._map.snapshot(self.open(path)))
+                reading.callback(wait, [mismatched])  # the lease on the files may end with this command
+                patched = fingerprints(self.model, self.kv_addresses)
+            finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
+                with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
+                    self.reload(path, None)
         _refuse(mismatched.result())
         differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses))
         record = partial(self._check.record, staged.uncompared, differing, derived)

@@ -108,6 +108,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     turn: Turn | None = None
     layout: LayoutInfo | None = None
     """What is patched, reloaded and unused. None until a plugin has reported it."""
+    replicas: int = 1
+    """How many data-parallel ranks a request can choose from."""
 
     @property
     def faults(self) -> list[str]:
@@ -161,6 +163,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             restarting=gate.restarting and not gate.stopping,
             turn=mover.serving.turn(),
             layout=mover.loader.layout,
+            replicas=getattr(mover.context.engine, "ranks", 1),  # a driver that was written for a release may lack it
         )
 
     @classmethod

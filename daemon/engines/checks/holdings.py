@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from functools import cache
 from math import prod
 
+import torch
+
 from ..checkpoint import Format
 from ..coverage import Holding, Part, pack
 from ..placement.parameter_patcher import WeightMap
@@ -17,8 +19,8 @@ Causes = Mapping[tuple[str, str], set[str]]
 """The tensors that cannot be patched, by cause and remedy."""
 
 
-def report(weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) -> Holdings:
-    """Return the rank's report without touching the model. Unless it `reloads_parts`, any cause reloads everything."""
+def report(model: torch.nn.Module, weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) -> Holdings:
+    """Return the rank's report without reading a tensor. Unless it `reloads_parts`, any cause reloads everything."""
     trace, formats = weights.trace, weights.source_formats
 
     @cache
@@ -43,4 +45,19 @@ def report(weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) ->
             reloaded_by=tuple(cause for cause, _, reloaded in groups if name in reloaded),
         )
 
-    return Holdings(pack(((name, holding(name, kind)) for name, kind in formats.items()), weights.missing()))
+    config = getattr(model, "config", None)
+    layers = getattr(getattr(config, "text_config", None) or config, "num_hidden_layers", None)
+    held = ((name, holding(name, kind)) for name, kind in formats.items())
+    return Holdings(pack(held, _unfed(weights), layers if isinstance(layers, int) else None))
+
+
+def _unfed(weights: WeightMap) -> list[str]:
+    """Return the unquantized weights into which nothing is copied. An engine may fill a quantized one afterwards."""
+    names = (weights.trace.unfilled - weights.trace.sources.keys()) & weights.formats.keys()
+    return [
+        name
+        for name in sorted(names)
+        for dtype, shape, _ in [weights.formats[name]]
+        if name.endswith((".weight", ".w13_weight", ".w2_weight")) and len(shape) > 1
+        if dtype.is_floating_point and dtype.itemsize > 1
+    ]

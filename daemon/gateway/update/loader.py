@@ -114,6 +114,7 @@ class Loader:
         """Why `plan_without_files` last returned None."""
         self.layout: LayoutInfo | None = None
         """How the workers hold the loaded version, if they report that."""
+        self._layout_due = False
         self._combine = lru_cache(2)(coverage.combine)
         self._relative_problem = "the engine holds no known version"
         self._ranks = 0
@@ -154,7 +155,8 @@ class Loader:
                     pause.push_async_callback(self._engine.resume)
                     await self._engine.pause(idle=False)
                 replies = await self._engine.call_plugin(loaded)
-            await self._note_load(await self._finish(replies))
+            self._note_load(await self._finish(replies))
+            await self.update_layout()
         await self._label(load)
 
     @property
@@ -179,11 +181,19 @@ class Loader:
             )
         return replies
 
-    async def _note_load(self, replies: list[Reply]) -> None:
-        """Record the replies to a load or a commit, and the layout once a calibration has ended on all ranks."""
+    def _note_load(self, replies: list[Reply]) -> None:
+        """Record the replies to a load or a commit, which may have changed the layout."""
         self.calibrating = any(reply.pending for reply in self._note(replies))
-        if not self.calibrating and any(reply.calibrated for reply in replies):
-            await self._read_layout()
+        self._layout_due |= any(reply.calibrated for reply in replies)
+
+    async def update_layout(self) -> None:
+        """Renew `layout` after a calibration, outside the pause. A failure only leaves it unknown until next time."""
+        if self._layout_due:
+            try:
+                await self._read_layout()
+                self._layout_due = False
+            except EngineError:
+                self.layout = None
 
     async def _read_layout(self) -> bool:
         """Ask the workers for `layout`. Return False if they hold only a part of the model."""
@@ -198,8 +208,11 @@ class Loader:
         if not (replies and all(reply.holdings for reply in replies)):
             return None
         reports = tuple(each for reply in replies for each in reply.holdings)
+        own_head = settings.get("tie_word_embeddings") is False
         try:
-            return await asyncio.to_thread(self._combine, reports, model_config.layer_count(settings))
+            return await asyncio.to_thread(
+                self._combine, reports, model_config.layer_count(settings), own_head=own_head
+            )
         except ValueError as error:
             raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
 
@@ -273,7 +286,7 @@ class Loader:
     async def apply_delta(self, load: Load, plan: Plan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
-        await self._note_load(replies)
+        self._note_load(replies)
         self.took_values = not plan.relative
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
         await self._label(load)
@@ -291,13 +304,13 @@ class Loader:
         await self._engine.confirm(load)
         if not (load.adapter or self._no_plugin):
             loaded = Loaded(load.path, load.applied.manifest, self._sliced, keep=self.on_demand)
-            await self._note_load(await self._engine.call_plugin(loaded))
+            self._note_load(await self._engine.call_plugin(loaded))
             self._sliced = True
 
     async def calibrate(self) -> None:
         """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
         self.calibrating = self._sliced = False
-        await self._note_load(await self._finish([Reply(pending=True)]))
+        self._note_load(await self._finish([Reply(pending=True)]))
         self._sliced = True
 
     async def _finish(self, replies: list[Reply]) -> list[Reply]:
@@ -361,7 +374,7 @@ class Loader:
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""
         self._no_plugin = await self._engine.probe_plugin()
-        self._base, self.layout = {}, None
+        self._base, self.layout, self._layout_due = {}, None, False
         if not ((await self._engine.running()).label or "").isdecimal():
             self._loaded, self._dtypes, self._settings = {}, {}, {}
         if model := await self._engine.base_model():

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from ....protocol.sharding.records import BATCH_BYTES
-from ....protocol.wire.layout import Role
+from ....protocol.wire.layout import BLOCK_BYTES, Role
 from ...client.schemas import PublishProgress, PublishResult
 from ..tensors.arrays import Raw, Reader
 from ..tensors.description import Export
@@ -163,8 +163,8 @@ class DirectCheckpoint:
             complete()
 
     def _read_ahead(self, number: int, offset: int) -> None:
-        size = min(BATCH_BYTES, self._ends[number][-1] - offset)
-        is_block = size > 0 and offset % BATCH_BYTES == 0
+        size = min(BLOCK_BYTES, self._ends[number][-1] - offset)
+        is_block = size > 0 and offset % BLOCK_BYTES == 0
         if is_block and (number, offset) not in self._begun and len(self._ahead) < _MAX_AHEAD:
             block = _Block()
             self._ahead[number, offset, size] = block, self._begin(number, offset, size, block)

@@ -1,6 +1,7 @@
 """All ranks together must hold the model. Each case is a loader that the plugin traces on two ranks."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -54,8 +55,11 @@ def on(*ranks):
     return lambda rank, tensor: [tensor] * ranks.count(rank)
 
 
-def reports(rules, empty=""):
-    return [report(WeightMap(Rank(rank, rules, empty), CHECKPOINT), {}) for rank in (0, 1)]
+def reports(rules, empty="", **config):
+    models = [Rank(rank, rules, empty) for rank in (0, 1)]
+    for model in models:
+        model.config = SimpleNamespace(**config)
+    return [report(model, WeightMap(model, CHECKPOINT), {}) for model in models]
 
 
 HEALTHY = {
@@ -125,11 +129,30 @@ def test_what_no_rank_loads_is_named(case):
         ("embed", "model.embed", True),
         ("1.attn.kv", "model.layers.1.attn.qkv", True),
         ("1.attn.indexer", "model.layers.1.attn.absorbed", False),
+        ("attn.kv", "model.layers.1.attn.qkv", True),
+        ("experts", "model.layers.1.mlp.experts.routed", True),
         ("lm_head", "lm_head", False),
     ],
 )
-def test_a_single_skipped_matrix_counts_if_its_parameter_stays_empty(skipped, empty, is_gap):
+def test_a_skipped_matrix_counts_if_its_parameter_stays_empty(skipped, empty, is_gap):
     assert bool(combine(reports({skipped: on()}, empty), LAYERS).gap) == is_gap
+
+
+def test_an_untied_head_and_each_experts_block_scales_are_needed():
+    assert "lm_head" in combine(reports({"lm_head": on()}, "lm_head"), own_head=True).gap
+    held = [Holding((2, 2), 16, ((0, ((1, 4),)),), traced=True), Holding((2, 2), 16)]
+    packed = pack((f"layers.0.experts.{number}.weight_scale_inv", each) for number, each in enumerate(held))
+    assert "experts.1.weight_scale_inv" in combine([Holdings(packed)]).gap
+
+
+def test_a_tensor_that_cannot_be_traced_may_fill_an_empty_parameter_together_with_a_skipped_one():
+    rules = {"attn.kv": on(), ".q.": lambda _, t: [t] * bool(t.tolist())}
+    assert not combine(reports(rules, "model.layers.1.attn.qkv"), LAYERS).gap
+
+
+def test_layers_that_the_engines_options_leave_out_are_only_listed():
+    found = combine(reports({"layers.2": on(), "layers.3": on()}, num_hidden_layers=2), LAYERS)
+    assert (found.gap, found.layout.unused) == ("", ("model.layers.2.*", "model.layers.3.*"))
 
 
 def test_a_draft_uses_the_mtp_layer_but_fills_no_gap_of_its_target():
@@ -144,7 +167,7 @@ def test_a_cause_counts_each_tensor_once_over_stages_and_replicas():
     for rank in (0, 1, 1):
         weights = WeightMap(Rank(rank, {"layers.0": on(0), "layers.1": on(1)}), CHECKPOINT)
         names = {f"model.layers.{number}.attn.q.weight" for number in (rank, 2)}
-        held.append(report(weights, {("why", "how"): names}, reloads_parts=False))
+        held.append(report(weights._model, weights, {("why", "how"): names}, reloads_parts=False))
     layout = combine(held).layout
     assert layout.causes == (ReloadCause("why", "how", "model.layers.0.attn.q.weight", 3, 3 * 64, TOTAL),)
     assert layout.patched_bytes == TOTAL - 3 * 64

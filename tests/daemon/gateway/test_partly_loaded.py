@@ -79,6 +79,15 @@ async def test_the_layout_follows_the_delta_check_and_costs_other_steps_nothing(
         assert (gateway.status.layout, gateway.status.moves) == (layout, [])
 
 
+async def test_a_layout_that_cannot_be_read_fails_no_load(serve, step, vllm):
+    handle = vllm.workers[0].handle
+    vllm.workers[0].handle = lambda message: handle("?" if "holdings" in message else message)
+    async with serve() as gateway:
+        assert (await step(gateway, 1)).loads == 1
+        assert (await step(gateway, 2)).method == "delta"
+        assert (gateway.status.ready, gateway.status.layout) == (True, None)
+
+
 async def test_checksums_show_a_change_in_a_tensor_that_cannot_be_compared(serve, step, vllm):
     async def checksums():
         return (await gateway.ask("/patchswarm/verify?checksums=true", {})).json()["ranks"][1]["checksums"]

@@ -21,7 +21,7 @@ BLOCK = 1024
 
 @pytest.fixture
 def state(monkeypatch):
-    monkeypatch.setattr(direct, "BATCH_BYTES", BLOCK)
+    monkeypatch.setattr(direct, "BLOCK_BYTES", BLOCK)
     return {f"w{number}": torch.randn(10, 70).t() for number in range(6)}
 
 
