@@ -20,6 +20,7 @@ from ..slices import aside
 from .device_memory import Memory
 from .sums import torch_kernel
 from .sums.plan import ADDRESS, PLAN, Plan, Plans, Sums
+from .sums.sweep import UNIT_COST
 from .table import PlacementTable
 from .tracing import INTEGERS, Axis, Indices
 
@@ -29,7 +30,16 @@ Kernel = Literal["numba", "Triton", "torch", "host"]
 _log = logging.getLogger(__name__)
 _ONE_ADDRESS_SPACE: Final = frozenset({"cpu", "cuda", "xpu"})
 """Devices whose pointers are plain addresses."""
+_COSTS: Final = {
+    "Triton": (1, UNIT_COST),
+    "torch": (UNIT_COST, UNIT_COST),
+    "numba": (UNIT_COST, 32 * UNIT_COST),
+    "host": (32 * UNIT_COST, 32 * UNIT_COST),
+}
+"""The estimated cost of a unit and of a widened one. Torch's arithmetic is slow on a CPU."""
 _TEST_BYTES: Final = 1024
+_TEST_INDICES: Final = 32
+"""So many elements of each tensor are accessed, because torch may have other kernels for a few."""
 _TEST_PLANS: Final = (
     (Plan((Axis(1 << 31, 80, 8), Axis(1, 111, 4)), 16, 16), 16),
     (Plan((Axis(1, 5, 192), Axis(20, 3, 64), Axis(5, 4, 16)), 64, 64), 64),
@@ -44,6 +54,8 @@ _TEST_PLANS: Final = (
 class _Path(NamedTuple):
     kernel: Kernel
     flat: bool
+    final: bool
+    """False if a test lacked memory or the model's parameters, and is to be repeated."""
 
     def __str__(self) -> str:
         return f"{self.kernel} sums, {'flat view' if self.flat else 'one view per allocation'}"
@@ -61,11 +73,12 @@ class Devices:
         return "; ".join(sorted({f"{kind}: {path}" for kind, path in paths}))
 
     def test(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """Test the host and the parameters' devices, once. A device that is full is tested at the next use."""
+        """Test the host and the parameters' devices, once. What a full device prevented is tested again."""
         self._homes = {name: each.device for name, each in parameters.items() if not each.is_meta}
         for device in {torch.device("cpu"), *self._homes.values()}:
-            with contextlib.suppress(torch.OutOfMemoryError):
-                self._path(device, [parameters[name] for name, home in self._homes.items() if home == device])
+            if device not in self._paths or not self._paths[device].final:
+                with contextlib.suppress(torch.OutOfMemoryError):
+                    self._test(device, [parameters[name] for name, home in self._homes.items() if home == device])
 
     def memory(
         self, table: PlacementTable, parameters: Callable[[list[str]], list[torch.Tensor]], rows: Indices
@@ -75,10 +88,12 @@ class Devices:
         held = parameters([table.parameters[number] for number in numbers.tolist()])
         return Memory(held, {device for device, path in self._paths.items() if path.flat}), owners
 
-    def with_triton(self, table: PlacementTable) -> NDArray[np.bool_]:
-        """Return which rows of a table are known to be on a device with the Triton kernel."""
-        fast = {device for device, path in self._paths.items() if path.kernel == "Triton"}
-        return np.array([self._homes.get(name) in fast for name in table.parameters], bool)[table.parameter]
+    def costs(self, table: PlacementTable, widened: NDArray[np.bool_] | bool = False) -> Indices:
+        """Return the cost of a unit in each row of a table, for a `Sweep`. `widened` rows take the torch kernel."""
+        known = {device: _COSTS[path.kernel] for device, path in self._paths.items()}
+        homes = (self._homes.get(name, torch.device("cpu")) for name in table.parameters)
+        costs = np.array([known.get(home, _COSTS["torch"]) for home in homes], np.int64).reshape(-1, 2)
+        return costs[table.parameter, np.asarray(widened, np.int64)]
 
     def sums(self, memory: Memory, owners: Indices, work: Indices, plans: Plans, slots: int) -> Sums:
         """Return the sums in `slots` slots, which are all that is downloaded.
@@ -88,13 +103,16 @@ class Devices:
         sums, homes = np.zeros(slots, np.uint64), [span.device for span in memory.spans]
         for device in set(homes):
             here = np.array([home == device for home in homes])[memory.span_of[owners]]
-            sums += _sum(self._path(device, ()).kernel, memory, owners[here], work[here], plans, slots)
+            if device not in self._paths:
+                self._test(device, None)
+            sums += _sum(self._paths[device].kernel, memory, owners[here], work[here], plans, slots)
         return sums
 
-    def _path(self, device: torch.device, parameters: Sequence[torch.Tensor]) -> _Path:
-        if device not in self._paths:
-            self._paths = self._paths | {device: _choose(device, parameters)}  # other threads may be reading it
-        return self._paths[device]
+    def _test(self, device: torch.device, parameters: Sequence[torch.Tensor] | None) -> None:
+        path, problems = _choose(device, parameters)
+        if problems and path != self._paths.get(device):
+            _log.warning("patchswarm: %s takes a slower path (%s), because %s", device, path, ", and ".join(problems))
+        self._paths = self._paths | {device: path}  # other threads may be reading it
 
 
 def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: Plans, slots: int) -> Sums:
@@ -120,30 +138,33 @@ def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: 
     return sums
 
 
-def _choose(device: torch.device, parameters: Sequence[torch.Tensor]) -> _Path:
-    problems = []
+def _choose(device: torch.device, parameters: Sequence[torch.Tensor] | None) -> tuple[_Path, list[str]]:
+    """Return the best path, and what is wrong with better ones. Raises OutOfMemoryError if no kernel has room."""
+    problems, starved = [], []
 
     def passes(subject: str, test: Callable[[], bool]) -> bool:
         try:
             if test():
                 return True
-            problems.append(f"{subject} gave wrong results")
-        except torch.OutOfMemoryError:
-            raise
+            problems.append(f"the {subject} gave wrong results")
         except Exception as error:  # an import, a compiler or a driver may raise anything
-            last_line = str(error).strip().rpartition("\n")[2]
-            problems.append(f"{subject} failed ({type(error).__name__}: {last_line[:200]})")
+            lines = str(error).strip().splitlines()  # a driver names the cause first, and a compiler last
+            cause = " ... ".join(line[:200] for line in lines[:1] + lines[1:][-1:])
+            problems.append(f"the {subject} failed ({type(error).__name__}: {cause})")
+            if "out of memory" in str(error):  # loading a kernel needs memory outside torch's allocator
+                starved.append(subject)
         return False
 
-    flat = device.type in _ONE_ADDRESS_SPACE and passes("the flat view", partial(_flat_view_works, device, parameters))
+    flat = False
+    if parameters is not None and device.type in _ONE_ADDRESS_SPACE:
+        flat = passes("flat view", partial(_flat_view_works, device, parameters))
     kernel: Kernel = "numba"
     if device.type != "cpu":
         kernels: tuple[Kernel, ...] = ("Triton", "torch") if device.type == "cuda" else ("torch",)
-        kernel = next((k for k in kernels if passes(f"the {k} kernel", partial(_kernel_works, k, device))), "host")
-    path = _Path(kernel, flat)
-    if problems:
-        _log.warning("patchswarm: %s takes a slower path (%s), because %s", device, path, ", and ".join(problems))
-    return path
+        kernel = next((k for k in kernels if passes(f"{k} kernel", partial(_kernel_works, k, device))), "host")
+    if "torch kernel" in starved:
+        raise torch.OutOfMemoryError(problems[-1])
+    return _Path(kernel, flat, parameters is not None and not starved), problems
 
 
 def _test_data() -> torch.Tensor:
@@ -161,12 +182,13 @@ def _flat_view_works(device: torch.device, parameters: Sequence[torch.Tensor]) -
         addresses = (memory.addresses[0] + memory.offsets).tolist()
         if memory.spans[0].device != device or addresses != [each.data_ptr() for each in tensors]:
             return False
-    read = far.spans[0].index_select(0, torch.from_numpy(far.offsets).to(device))
-    if not torch.equal(read, torch.stack([each[0] for each in ends])):
+    read = far.spans[0].index_select(0, torch.from_numpy(np.tile(far.offsets, _TEST_INDICES)).to(device))
+    if not torch.equal(read, torch.stack([each[0] for each in ends]).repeat(_TEST_INDICES)):
         return False
     for width, dtype in INTEGERS.items():
-        values = data.view(dtype).view(2, -1)[:, 1].bitwise_not_().contiguous().to(device)
-        units, indices = near.spans[0].view(dtype), torch.from_numpy(near.offsets // width + 1).to(device)
+        values = data.view(dtype).view(2, -1)[:, :_TEST_INDICES].bitwise_not_().flatten().to(device)
+        places = np.add.outer(near.offsets // width, np.arange(_TEST_INDICES)).ravel()
+        units, indices = near.spans[0].view(dtype), torch.from_numpy(places).to(device)
         if not torch.equal(units.index_copy_(0, indices, values).index_select(0, indices), values):
             return False
     return torch.equal(torch.cat(scratch).cpu(), data)

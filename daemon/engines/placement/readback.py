@@ -194,7 +194,7 @@ class Readback:
         columns = [(each.axes[0].size, each.layer * len(each.offsets), each.unit // 4) for each in plans.each]
         lengths, layers, nibbles = np.array(columns, np.int64)[self._plan].T
         self._addresses = table.target_offset * nibbles
-        self.sweep = Sweep(table, lengths, layers, devices.with_triton(table) & ~plans.widened[self._plan])
+        self.sweep = Sweep(table, lengths, layers, devices.costs(table, plans.widened[self._plan]))
 
     def batches(self, delta: Delta) -> Iterator[Batch]:
         """Map a relative delta's changes to this rank's memory. This does not touch the parameters' values."""

@@ -17,16 +17,19 @@ from typing import Final, NamedTuple
 import numpy as np
 import torch
 
+from ....storage.cgroup import cpu_quota
 from .device_memory import Memory
 from .devices import Devices
 from .sums.plan import ADDRESS, BEGIN, BITS, END, PLAN, Plan, Plans, Sums, by_target
-from .sums.sweep import Cursor, Sweep
+from .sums.sweep import UNIT_COST, Cursor, Sweep
 from .table import Kind, PlacementTable, Shape, merged, offsets
 from .tracing import Axis, Field, Indices
 
-THREADS: Final = min(8, max(1, len(os.sched_getaffinity(0)) // 8))
+THREADS: Final = max(1, min(8, len(os.sched_getaffinity(0)), int(cpu_quota() or os.cpu_count() or 1) // 8))
 """How many threads read the checkpoint. The eight ranks of a host do so at the same time."""
 _STEP_ELEMENTS: Final = 1 << 24
+_CAST_ELEMENTS: Final = 1 << 19
+"""So many elements are still in the CPU's cache after a cast."""
 _MIN_ELEMENTS: Final = 1 << 12
 """A shorter slice would take no less time."""
 _ROW_POSITIONS: Final = 1 << 40
@@ -101,8 +104,9 @@ class Verifier:
         self._source_bytes = np.array([kind.source.itemsize for kind in table.kinds], np.int64)
         lengths = np.array([each.target.axes[0].size for each in readings], np.int64)[table.shape]
         layers = np.array([each.target.layer * len(each.unaligned.offsets) for each in readings], np.int64)[table.shape]
-        self._sweep = Sweep(table, lengths, layers)
-        self._device_sweep = Sweep(table, lengths, layers, devices.with_triton(table))
+        costs = devices.costs(table)
+        self._sweep = Sweep(table, lengths, layers, np.maximum(costs, UNIT_COST))
+        self._device_sweep = Sweep(table, lengths, layers, costs)
 
     def verify(self, checkpoint: Mapping[str, torch.Tensor], cursor: int, max_elements: int) -> Verified:
         """Compare about `max_elements` from `cursor` on. Raises ValueError for another checkpoint layout."""
@@ -167,7 +171,9 @@ class Verifier:
             strides, sizes, steps = zip(*reading.source.axes, strict=True)
             flat = checkpoint[placement.tensor].cpu().contiguous().view(-1)[placement.source_offset :]
             words = flat.as_strided((*sizes, reading.unaligned.fields), (*strides, 1))
-            copy = reading.cast.cast(words[own[BEGIN] : own[END]].contiguous())
-            own[ADDRESS] = 2 * copy.data_ptr() - own[BEGIN] * steps[0]
-            numba_kernel.add_sums(own[None], self._sources.code, sums)
+            end, count = int(own[END]), max(1, _CAST_ELEMENTS // prod(words.shape[1:]))
+            for first in range(own[BEGIN], end, count):
+                copy = reading.cast.cast(words[first : min(first + count, end)].contiguous())
+                own[[ADDRESS, BEGIN, END]] = 2 * copy.data_ptr() - first * steps[0], first, first + len(copy)
+                numba_kernel.add_sums(own[None], self._sources.code, sums)
         return tensors, sums

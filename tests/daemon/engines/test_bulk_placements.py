@@ -98,7 +98,7 @@ def verified(weights, tensors, max_elements):
 def small_batches(monkeypatch):
     monkeypatch.setattr(table, "BATCH", 1)
     monkeypatch.setattr("patchswarm.daemon.engines.placement.sums.sweep._ROW_COST", 50)
-    for name, value in {"_MIN_ELEMENTS": 1, "_STEP_ELEMENTS": 500, "THREADS": 2}.items():
+    for name, value in {"_MIN_ELEMENTS": 1, "_STEP_ELEMENTS": 500, "_CAST_ELEMENTS": 50, "THREADS": 2}.items():
         monkeypatch.setattr(verification, name, value)
 
 

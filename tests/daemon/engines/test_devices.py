@@ -150,6 +150,28 @@ def test_a_full_device_is_tested_later_and_sums_in_smaller_blocks(cuda):
     assert cuda.allocated_bytes == 0
 
 
+@pytest.mark.parametrize(
+    ("operation", "meanwhile"), [("index_copy_", "torch sums, one view per allocation"), ("mul_", "not tested yet")]
+)
+def test_a_kernel_that_the_driver_had_no_room_for_is_tested_again(cuda, monkeypatch, caplog, operation, meanwhile):
+    call = cuda.call
+
+    def without_room(function, *arguments):
+        if function is getattr(torch.Tensor, operation):
+            raise RuntimeError("CUDA error: out of memory\nSome advice on debugging.")
+        return call(function, *arguments)
+
+    monkeypatch.setattr(cuda, "call", without_room)
+    weights, tensors = adjacent(cuda)
+    assert weights.device_path == f"cuda: {meanwhile}"
+    assert sum("cuda:1" in each and "out of memory" in each for each in caplog.messages) == (operation != "mul_")
+    monkeypatch.undo()
+    update_and_verify(weights, tensors)
+    assert weights.device_path == "cuda: torch sums, one view per allocation"
+    assert (weights.calibrate(tensors | {name: -tensors[name] for name in "12"})) == []
+    assert weights.device_path == "cuda: torch sums, flat view"
+
+
 def test_the_operations_of_a_pass_do_not_follow_the_number_of_tensors(cuda):
     def costs(count):
         weights, tensors = adjacent(cuda, count)

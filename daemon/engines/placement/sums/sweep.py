@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from ..table import PlacementTable
 from ..tracing import Indices
 
 _ROW_COST: Final = 1 << 13
 """A step has at most one row for this many of its units, because each has a fixed cost."""
-_SPEEDUP: Final = 64
-"""A step takes this many units that Triton sums in place of any other. Its launch would otherwise cost the most."""
+UNIT_COST: Final = 64
+"""The cost of a unit that the CPU sums. A step takes more than its `max_units` of cheaper ones."""
 
 
 class Cursor(NamedTuple):
@@ -26,14 +25,12 @@ class Cursor(NamedTuple):
 class Sweep:
     """The rows of a table in the order of the parameters."""
 
-    def __init__(
-        self, table: PlacementTable, lengths: Indices, layers: Indices, fast: NDArray[np.bool_] | bool = False
-    ) -> None:
-        """Each row has `lengths` coordinates of `layers` units. `fast` says whether Triton sums it."""
+    def __init__(self, table: PlacementTable, lengths: Indices, layers: Indices, costs: Indices) -> None:
+        """Each row has `lengths` coordinates of `layers` units, and `costs` has the cost of one unit."""
         self.order = np.lexsort((table.target_offset, table.parameter))
         self.end = Cursor(self.order.size)
         self._lengths, self._layers = lengths[self.order], np.r_[layers[self.order], 1]
-        self._costs = (layers * np.where(fast, 1, _SPEEDUP))[self.order]
+        self._costs = (layers * costs)[self.order]
         self._first_unit = np.r_[0, np.cumsum(self._lengths * self._layers[:-1])]
         self._first_cost = np.r_[0, np.cumsum(self._lengths * self._costs)]
 
@@ -49,7 +46,7 @@ class Sweep:
     def after(self, cursor: Cursor, max_units: int) -> Cursor:
         """Return the end of a step of about `max_units`. It covers at least one coordinate."""
         place = cursor.place
-        goal = self._first_cost[place] + cursor.coordinate * self._costs[place] + max(max_units, 1) * _SPEEDUP
+        goal = self._first_cost[place] + cursor.coordinate * self._costs[place] + max(max_units, 1) * UNIT_COST
         last = min(int(self._first_cost.searchsorted(goal)) - 1, place + max_units // _ROW_COST, self.order.size - 1)
         coordinate = int(-((self._first_cost[last] - goal) // self._costs[last]))
         return Cursor(last, coordinate) if coordinate < self._lengths[last] else Cursor(last + 1)
