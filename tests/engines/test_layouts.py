@@ -25,8 +25,9 @@ def expectations(case):
     """Return what the worker must report for a case, and a part of its only cause of reloads."""
     expected = {"differing": [], "moved": [], "stale": [], "mismatched": [], "searches_each_delta": []}
     expected |= {"reads_whole_files": False, "keeps_tokens": bool(case.dispatcher), "fnuz": case.gpu == "mi300"}
+    expected["reload_keeps_tokens"] = bool(case.dispatcher) and case.engine == "sglang"  # vLLM builds a new dispatcher
     if case.format == "fp8_online":
-        return expected, "quantizes these weights while it loads"
+        return expected | {"reloaded": [pytest.approx(0.93, abs=0.01)] * 2}, "quantizes these weights while it loads"
     if case.format == "fp8_tensor":
         return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
     if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers

@@ -29,6 +29,7 @@ CHOICES = {
     "bf16": ("unquantized", "UnquantizedMoeBackend", "fused_moe.unquantized_fused_moe_method", "unquantized"),
     "fp8": ("fp8", "Fp8MoeBackend", "quantization.fp8", "fp8"),
     "nvfp4": ("nvfp4", "NvFp4MoeBackend", "quantization.modelopt", "nvfp4"),
+    "mxfp4": ("mxfp4", "Mxfp4MoeBackend", "quantization.mxfp4", "mxfp4"),
     "int4": ("int_wna16", "WNA16MoEBackend", f"{COMPRESSED}_wna16", "wna16"),
 }
 """For each format: its oracle module, the backends' enum, the module that chooses, and the choosing function."""
@@ -84,13 +85,12 @@ def layout(case):
     }
     if case.format == "mxfp4":
         patches[f"{LAYERS}.fused_moe.experts.cutlass_moe.CutlassExpertsMxfp4._supports_current_device"] = lambda: True
-    else:
-        oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
-        oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
-        chooser = "quantization.online.fp8" if case.format == "fp8_online" else chooser
-        backend = getattr(oracle, backends)[case.experts]
-        choice = backend, oracle.backend_to_kernel_cls(backend)[-1]
-        patches[f"{LAYERS}.{chooser}.select_{function}_moe_backend"] = lambda *_, **__: choice
+    oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
+    oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
+    chooser = "quantization.online.fp8" if case.format == "fp8_online" else chooser
+    backend = getattr(oracle, backends)[case.experts]
+    choice = backend, oracle.backend_to_kernel_cls(backend)[-1]
+    patches[f"{LAYERS}.{chooser}.select_{function}_moe_backend"] = lambda *_, **__: choice
     if "fp8" in case.format:
         patches |= _fp8(case)
     if case.gpu == "mi300":
@@ -105,7 +105,7 @@ def layout(case):
 
 def _dispatcher(name):
     library, build = DISPATCHERS[name]
-    sys.modules[library] = mock.MagicMock()  # only for annotations
+    sys.modules[library] = mock.MagicMock(topk_idx_t=torch.int64)  # the rest is for annotations
     module = importlib.import_module(f"{LAYERS}.fused_moe.prepare_finalize.{name}")
     del sys.modules[library]
     factory, oracles = "maybe_make_prepare_finalize", [f"{LAYERS}.fused_moe.oracle.{each}" for each in ("base", "fp8")]
@@ -140,6 +140,7 @@ def _fp8(case):
             torch, "float8_e4m3fn" + "uz" * (gpu == "mi300")
         ),
         f"{LAYERS}.fused_moe.experts.deep_gemm_moe.get_mk_alignment_for_contiguous_layout": lambda: [128, 128],
+        "vllm.utils.deep_gemm.get_mk_alignment_for_contiguous_layout": lambda: [128, 128],
         f"{linear.__name__}.choose_scaled_mm_linear_kernel": lambda **_: kernel,
         f"{deep_gemm}.is_deep_gemm_supported": lambda: True,
         f"{deep_gemm}.is_deep_gemm_e8m0_used": lambda: True,

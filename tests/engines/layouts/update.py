@@ -72,6 +72,8 @@ def run(engine, case, folder, stream, socket):
         ):
             result["stale"] = call(commands.Commit(delta.manifest, staged.repacked > 0, check)).stale
         result["reads_whole_files"] |= opened.called and not check
+        if check:
+            result["reload_keeps_tokens"] = _has_tokens(worker.model)
         if relative:
             version = {"socket": socket, "stream": stream, "version": end, "manifest": delta.manifest}
             for reply in staged, call(commands.CompareSums(name="", **version)):
@@ -82,12 +84,16 @@ def run(engine, case, folder, stream, socket):
         result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
         result["mismatched"] += verified.mismatched
         result |= {"unchecked": verified.repacked, "scales_changed": any("scale" in name for name in delta)}
-    result["keeps_tokens"] = any(re.search("handle|topk_ids", key.attribute) for key in held_tensors(worker.model, 8))
+    result["keeps_tokens"] = _has_tokens(worker.model)
     result["causes"] = [f"{each.example} {each.cause} {each.remedy}" for each in worker._map.reload_causes()]
     result["fnuz"] = any(each.dtype == torch.float8_e4m3fnuz for each in worker.model.parameters())
     result["searches_each_delta"] = sorted(worker._warm - worker._check._findings.derived)
     result["moved"] = [".".join(key) for key, address in addresses(worker.model).items() if before[key] != address]
     return result
+
+
+def _has_tokens(model):
+    return any(re.search("handle|topk_ids", key.attribute) for key in held_tensors(model, 8))
 
 
 def _size(path, names):
