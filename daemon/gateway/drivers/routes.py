@@ -57,7 +57,7 @@ VLLM: Final = Routes(
         /update_weights /finish_weight_update /update_weight_version
         /v1/load_lora_adapter /v1/unload_lora_adapter /adapters /adapters/{name}
         /sleep /wake_up /release_kv_cache_memory /checkpoint/prepare /checkpoint/restore /scale_elastic_ep
-        /v1/fault_tolerance/apply
+        /v1/fault_tolerance/apply /fault_tolerance/apply
     """,
     salted=f"{GENERATION} /inference/v1/generate /v1/chat/completions/batch /generative_scoring",
     unsalted="""
@@ -68,7 +68,7 @@ VLLM: Final = Routes(
     + """
         /version /load /readyz /is_paused /is_sleeping /weight_info /get_world_size /tokenizer_info /kv_event_sources
         /reset_prefix_cache /reset_mm_cache /reset_encoder_cache /v1/fault_tolerance/status
-        /{route}/render
+        /fault_tolerance/status /inference/v1/render_fingerprint /{route}/render
     """,
 )
 
