@@ -20,10 +20,11 @@ import msgspec
 from .plugin_protocol import METHOD, Reply
 from .sglang import watchdog
 from .sglang.pipeline import StageReplies
-from .sglang.releases import SUPPORTED
+from .sglang.releases import SUPPORTED, gather
 
 _log = logging.getLogger(__name__)
 _SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
+_UNCONFIRMED: Final = "the ranks could not confirm the update; the engine's log has the cause"
 _STAGES: Final = "patchswarm_stages"
 _MANAGER: Final = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
 _LOAD: Final = (
@@ -132,7 +133,7 @@ def _reload(manager: Any, request: Any, load: Callable[[], Any]) -> Any:
 
     with _contained():
         return _answer(manager, request, Reply(error="" if own.success else own.message or "the reload failed"), output)
-    return output([Reply(error="the ranks could not confirm the reload; the engine's log has the cause")])
+    return output([Reply(error=_UNCONFIRMED)])
 
 
 def _note_release(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:
@@ -160,14 +161,14 @@ def _answer(manager: Any, request: Any, reply: Reply, output: Callable[[list[Rep
     from sglang.srt.runtime_context import get_parallel
 
     worker = getattr(manager.tp_worker, "patchswarm_worker", None)
-    replies, moved = map(list, zip(*_gather((reply, bool(worker and worker.moved))), strict=True))
+    replies, moved = map(list, zip(*gather((reply, bool(worker and worker.moved))), strict=True))
     if worker and any(moved):
         try:
             worker.recapture()
         except Exception as error:  # it would stop the scheduler
             reply = Reply(error=f"the CUDA graphs could not be captured again ({error})")
     if any(moved):
-        replies = _gather(reply)
+        replies = gather(reply)
     parallel, scheduler = get_parallel(), manager.scheduler
     if parallel.pp_size == 1:
         return output(replies)
@@ -215,11 +216,5 @@ def _guard_loader(original: Callable[..., Any], updater: Any, *args: Any, **kwar
     except Exception as error:  # it would stop the scheduler
         outcome = False, f"{type(error).__name__}: {error}"
     with _contained():
-        return next((each for each in _gather(outcome) if not each[0]), outcome)
-    return outcome
-
-
-def _gather(value: object) -> list[Any]:
-    from sglang.srt.distributed.communication_op import control_request_all_gather_object
-
-    return list(control_request_all_gather_object(value))
+        return next((each for each in gather(outcome) if not each[0]), outcome)
+    return False, _UNCONFIRMED

@@ -53,12 +53,14 @@ class TestReloadModes:
         changed = models.write_variant(rig.checkpoints.final, tmp_path / "a", tensors | {n: other[n] for n in module})
         unfit = tensors | {"model.layers.1.self_attn.o_proj.weight": tensors["model.norm.weight"].clone()}
         lacking = {name: tensor for name, tensor in tensors.items() if name not in module}
+        proof = (await rig.ask("/patchswarm/verify", {})).json()["ranks"]
         for number, broken in enumerate((lacking, unfit)):
             before, moves = await rig.output(1), len(rig.gateway.status.moves)
             folder = models.write_variant(rig.checkpoints.final, tmp_path / str(number), broken)
             await call(rig, METHOD, message=msgspec.json.encode(Reload(str(folder))).decode())
             await rig.until(lambda status, moves=moves: len(status.moves) > moves)
             assert await rig.output(1) == before
+            assert (await rig.ask("/patchswarm/verify", {})).json()["ranks"] == proof
 
         await rig.update(rig.checkpoints.final)
         await rig.update(changed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 from ..release_range import ReleaseRange, numbers
 
@@ -23,8 +23,19 @@ _INDEXER: Final = "enable-dsa-fused-indexer"
 
 def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
     """Return the options that do the same. An unknown option would end the start, so none is added in vain."""
-    applies = numbers(release) >= SUPPORTED.first and environment.get("SGLANG_USE_AITER")
+    applies = numbers(release) >= (0, 5, 23) and environment.get("SGLANG_USE_AITER")
     return [f"--no-{_INDEXER}"] if applies and _INDEXER not in given else []
+
+
+def gather(value: object) -> list[Any]:
+    """Return the value of each rank that handles this request."""
+    try:
+        from sglang.srt.distributed.communication_op import control_request_all_gather_object
+    except ImportError:  # before 1.0, the whole tensor parallel group does
+        from sglang.srt.distributed.parallel_state import get_tp_group
+
+        return list(get_tp_group().all_gather_object(value))
+    return list(control_request_all_gather_object(value))
 
 
 def tensor_parallel_place() -> tuple[int, int]:

@@ -51,6 +51,8 @@ class SglangWorker(Worker):
         self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
         if rejection := self._updater.load_rejection("an update"):  # it holds for full reloads too
             self.refusal = f"{FORBIDDEN}: {rejection.rstrip('.')}"
+            if draft:
+                _log.warning("patchswarm: a version with weights for the draft model will be refused: %s", rejection)
 
     def handle(self, message: str) -> Reply:
         """Run a command after any overlapped forward pass has finished."""

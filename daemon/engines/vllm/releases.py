@@ -17,7 +17,7 @@ from typing import Any, Final
 from ..release_range import ReleaseRange
 
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
-_DIRECT: Final = "_ckpt_param_names"
+DIRECT: Final = "_ckpt_param_names"
 """From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
 
 
@@ -53,7 +53,7 @@ def settings(config: Any, origin: str) -> str:
 
 def reloads_directly(model: Any) -> bool:
     """Return whether the next reload writes straight into the parameters, for which it needs the whole checkpoint."""
-    return _DIRECT in vars(model)
+    return DIRECT in vars(model)
 
 
 def reloads_parts(model: Any) -> bool:
@@ -65,19 +65,43 @@ def reloads_parts(model: Any) -> bool:
 def reload_mode(model: Any, *, whole: bool) -> Iterator[None]:
     """Make the reload inside the block layerwise, if the direct mode cannot do it.
 
-    The direct mode refuses a part of a checkpoint, and a model whose parameter objects have been replaced. vLLM records
-    what both modes need, and a layerwise reload keeps the parameters' objects and memory, so the modes can alternate.
+    vLLM records what both modes need, and a layerwise reload keeps the parameters' objects and memory, so the modes can
+    alternate.
     """
     state = vars(model)
-    recorded = (each for name, each in model.named_parameters(remove_duplicate=False) if name in state[_DIRECT])
-    if _DIRECT not in state or not reloads_parts(model) or (whole and all(hasattr(each, "_ckpt") for each in recorded)):
+    if _lifecycle() is None and not whole:  # 0.33's loaders must be told that layers may be missing
+        from vllm.model_executor.model_loader.mtp_validation import disable_mtp_completeness_check
+
+        with disable_mtp_completeness_check():
+            yield
+    elif DIRECT not in state:
         yield
-        return
-    names = state.pop(_DIRECT)
+    elif reloads_parts(model) and not (whole and _fits_direct_mode(model)):
+        names = state.pop(DIRECT)
+        try:
+            yield
+        finally:
+            state[DIRECT] = names
+    else:
+        views = [(each, each.data) for each in (*model.parameters(), *model.buffers())]
+        try:
+            yield
+        except Exception:  # it leaves the checkpoint's shapes, which a new trace would take for the kernels'
+            for tensor, view in views:
+                tensor.data = view
+            raise
+
+
+def _fits_direct_mode(model: Any) -> bool:
+    """Run the checks with which a direct reload begins. They change nothing."""
     try:
-        yield
-    finally:
-        state[_DIRECT] = names
+        from vllm.model_executor.model_loader.reload.direct import _check_params_kept, _checkpoint_views
+
+        _check_params_kept(model)
+        _checkpoint_views(model)
+    except (ImportError, RuntimeError):
+        return False
+    return True
 
 
 def start_reload(model: Any) -> None:

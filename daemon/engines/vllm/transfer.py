@@ -56,11 +56,11 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
         super().__init__(*args, **kwargs)
         if problem := refusal(lambda name: getattr(self.parallel_config, name, None)):
             raise BadInputError(problem, remedy="start it without that option")
-        if problem := model_refusal(self.model):
-            raise BadInputError(problem)
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Store the stream and the daemon's address. This backend needs no rendezvous."""
+        if problem := model_refusal(self.model):
+            raise BadInputError(problem)
         self._init = init_info
 
     def start_weight_update(self) -> None:

@@ -48,10 +48,11 @@ OBJECTS = {
 """The engine's class behind each of the plugin's expressions."""
 HANDLED = {
     r"vllm-0\.33\.": r"lifecycle|finalize_model_weights|extensible_kv_cache|_reclaimable|Config.compile_factors",
-    r"vllm-0\.3[34]\.": r"on_target_weights_replaced",
+    r"vllm-0\.3[34]\.": r"on_target_weights_replaced|reload\.direct\._check",
+    r"vllm-(?!0\.33\.)": r"mtp_validation|compute_hash",
     r"sglang-": r"get_tensor_model_parallel_|/get_model_info",
 }
-"""What some releases lack, and the plugin does without."""
+"""What some releases lack, and the plugin does without. No module may import these when it loads."""
 
 
 @functools.cache
@@ -153,6 +154,13 @@ def problems(root: Path) -> tuple[int, list[str]]:
     ]
     handled = [pattern for release, pattern in HANDLED.items() if re.match(release, root.name)]
     found = [f"{name} is missing" for name in missing if not any(re.search(each, name) for each in handled)]
+    for file in files:
+        top = [node for node in ast.parse(file.read_text()).body if isinstance(node, ast.ImportFrom)]
+        imported = {name for node in top for name in used_names(ast.unparse(node), engine)}
+        found += [f"{file.name} cannot be imported without {name}" for name in imported.intersection(missing)]
+    direct = _module(root, "vllm.model_executor.model_loader.reload.direct")
+    if direct and not any(_binds(node, f"model.{vllm.DIRECT}") for node in ast.walk(direct[0])):
+        found.append(f"{vllm.DIRECT} no longer marks the direct reload mode")
     found += [
         f"{name} forbids updates, and serve leaves it on"
         for name in _forbidding_defaults(root / engine) - sglang.UPDATABLE.keys()

@@ -35,6 +35,17 @@ def test_every_sglang_hook_passes_a_call_on_that_it_does_not_understand(monkeypa
             original.assert_called_once_with(owner, *arguments, new=1)
 
 
+def test_the_custom_loader_of_an_old_sglang_succeeds_only_if_all_ranks_confirm_it(monkeypatch):
+    ((_, hook, _),) = sglang_hooks(monkeypatch, "0.5.23")
+    call = Mock(return_value=(True, "")), Mock(custom_weight_loaders=()), [], sglang_plugin._LOADERS[0]
+    assert hook(*call)[0] is False
+    state = Mock()
+    monkeypatch.setitem(sys.modules, "sglang.srt.distributed.parallel_state", state)
+    for other in [(True, ""), (False, "rank 1 failed")]:
+        state.get_tp_group().all_gather_object.return_value = [(True, ""), other]
+        assert hook(*call) == other
+
+
 async def test_the_gateway_sends_no_command_to_an_old_sglang():
     engine = SglangEngine("http://127.0.0.1:1", load_timeout_s=1)
     engine.optional_table, engine.call_plugin = AsyncMock(return_value={"version": "0.5.23"}), AsyncMock()

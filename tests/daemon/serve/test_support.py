@@ -71,6 +71,6 @@ def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(
     variables = command.environment()
     assert (variables["SGLANG_K3_SHARDED_MOE"], variables["SGLANG_OPT_DEEPGEMM_HC_PRENORM"]) == ("0", "1")
     assert command.arguments[-1] == "--no-enable-dsa-fused-indexer"
-    assert installed(tmp_path, "sglang", "0.5.23").allowing(60).arguments[-2:] == ("--watchdog-timeout", "1800")
+    assert installed(tmp_path, "sglang", "0.5.9").allowing(60).arguments[-2:] == ("--watchdog-timeout", "1800")
     with pytest.raises(BadInputError, match="--weight-cache-mode"):
         installed(tmp_path, "sglang", "1.0.1", arguments=["--weight-cache-mode", "client"])
