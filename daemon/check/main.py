@@ -10,13 +10,14 @@ import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
 from ... import __version__
 from ...storage.errors import StorageError
 from ..config.sizing import is_on_disk
-from ..config.units import format_duration, format_size
+from ..config.units import format_size
 from ..errors import BadInputError, DaemonError, Exit, UnreachableError
 from ..runtime.signals import on_stop
 from ..runtime.threads import first
@@ -56,14 +57,14 @@ class _Progress:
         self.say(stage)
 
     def show(self, detail: str) -> None:
-        self._detail = f": {detail}"
+        self._detail = f" {detail}"
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(self._said_s + _QUIET_S - time.monotonic())
             if (now_s := time.monotonic()) >= self._said_s + _QUIET_S:
                 self._said_s = now_s
-                self.say(f"  after {format_duration(round(now_s - self._began_s))}{self._detail}")
+                self.say(f"  {timedelta(seconds=round(now_s - self._began_s))}{self._detail}")
 
 
 def run(settings: Settings, say: Callable[[str], None]) -> tuple[Report, Exit]:

@@ -63,6 +63,7 @@ class Report(msgspec.Struct, kw_only=True):
             yield "Reloaded", f"The whole model, because {reason}."
         for reason in dict.fromkeys(each.files_reason for each in ordinary[-1:] if each.files_reason):
             yield "Rebuilt", f"The host rewrites its files for a step, because {reason}."
+            yield "  Remedy", "Give serve --rebuild each-step, and a --slot-dir in RAM if the model fits there."
         if ordinary:
             pause = f"{format_duration(statistics.median(each.paused_s for each in ordinary))} for a step"
             against = f", against {format_duration(self.reload.paused_s)} for a full reload" if self.reload else ""
