@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
+import structlog
 
 from ...client.discovery import find_daemon
 from ...engines import coverage, proof, tensor_names
@@ -36,6 +37,8 @@ from ..version_policy import Applied
 from . import model_config
 
 UpdateMode = Literal["auto", "delta", "full"]
+
+_log: Final = structlog.get_logger(__name__)
 
 CHECK_REASON: Final = "the delta check compares this update with a full reload"
 _MAX_DELTA_SHARE: Final = 0.25
@@ -213,8 +216,9 @@ class Loader:
             return await asyncio.to_thread(
                 self._combine, reports, model_config.layer_count(settings), own_head=own_head
             )
-        except ValueError as error:
-            raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
+        except ValueError as error:  # a plugin of another release must not keep the engine from serving
+            _log.warning("cannot check that the engine loads the whole model", reason=str(error))
+            return None
 
     async def plan(
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False

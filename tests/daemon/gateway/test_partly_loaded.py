@@ -10,14 +10,20 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.gateway.test_loader import Deriving, head, serve, step, weights  # noqa: F401
 
 from daemon.gateway import host
+from patchswarm.daemon.engines.plugin_protocol import Holdings
 
 
 class Older(ModelWorker):
     is_old = True
+    holdings = ()
 
     def handle(self, message):
         reply = super().handle(message)
-        return msgspec.structs.replace(reply, holdings=(), calibrated=False, checksums={}) if self.is_old else reply
+        return (
+            msgspec.structs.replace(reply, holdings=self.holdings, calibrated=False, checksums={})
+            if self.is_old
+            else reply
+        )
 
 
 def size(*names):
@@ -46,8 +52,10 @@ async def test_nor_is_it_taken_over_from_a_gateway_that_did_not_notice(serve, he
         assert not gateway.status.ready
 
 
-async def test_a_rank_with_an_older_plugin_is_not_taken_for_a_gap(serve, step, vllm):
+@pytest.mark.parametrize("holdings", [(), (Holdings("AAAA"),)])
+async def test_a_rank_with_another_plugin_release_is_not_taken_for_a_gap(serve, step, vllm, holdings):
     vllm.workers[1] = Older(Model(1, checkpoint(9)))
+    vllm.workers[1].holdings = holdings
     async with serve() as gateway:
         await step(gateway, 1)
         answer = (await gateway.ask("/patchswarm/verify", {})).json()
