@@ -16,6 +16,7 @@ from typing import Final
 
 from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, updatable_options
+from ..engines.vllm.releases import needed_options
 from ..errors import BadInputError, reason
 from .engine_support import Support, find_support
 from .placement import Placement, is_on
@@ -94,6 +95,8 @@ class EngineCommand:
         added = [word for name in names if name not in given for word in (f"--{name}", str(limit_s))]
         if self.kind == "sglang":
             added += updatable_options(self._support.release, given, os.environ)
+        else:
+            added += [each for each in needed_options(self._support.release) if f"no-{each[2:]}" not in given]
         return replace(self, arguments=(*self.arguments, *added), start_limit_s=limit_s)
 
     @property

@@ -100,6 +100,8 @@ async def test_a_version_that_the_running_model_cannot_hold_is_refused(rig, tmp_
     copy = {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}
     assert (await rig.update(models.write_variant(first, tmp_path / "tied", tensors | copy))).version == 4
     assert await rig.output(4) == before
+    if getattr(rig.engine, "plugin", False):
+        assert (await rig.ask("/patchswarm/verify", {})).json()["ranks"][0]["checked"] >= len(tensors)
 
 
 async def test_clients_get_neither_the_key_nor_the_control_routes(rig):

@@ -14,11 +14,29 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from ..release_range import ReleaseRange
+from ..release_range import ReleaseRange, numbers
 
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
 DIRECT: Final = "_ckpt_param_names"
 """From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
+
+
+def needed_options(release: str) -> list[str]:
+    """Return the option for /inference/v1/generate, which the development mode includes from 0.35."""
+    return ["--enable-scale-out"] if SUPPORTED.first <= numbers(release) < (0, 35) else []
+
+
+@contextlib.contextmanager
+def traceable_loaders() -> Iterator[None]:
+    """Leave out 0.33's check of tied embeddings, which fails under LoRA's names. The plugin finds a missing one too."""
+    from vllm.model_executor.models.utils import AutoWeightsLoader
+
+    name = "_check_skipped_aliases"
+    with contextlib.ExitStack() as undo:
+        if check := getattr(AutoWeightsLoader, name, None):
+            undo.callback(setattr, AutoWeightsLoader, name, check)
+            setattr(AutoWeightsLoader, name, lambda *_: None)
+        yield
 
 
 def model_refusal(model: Any) -> str:

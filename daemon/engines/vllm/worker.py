@@ -44,7 +44,7 @@ class VllmWorker(Worker):
 
     def handle(self, message: str) -> Reply:
         """Run a command with vLLM's configuration set, as its loaders expect."""
-        with set_current_vllm_config(self._worker.vllm_config):
+        with set_current_vllm_config(self._worker.vllm_config), releases.traceable_loaders():
             return self._drafts.handle(message, partial(super().handle, message))
 
     def working(self, command: Command) -> contextlib.AbstractContextManager[None]:

@@ -179,7 +179,7 @@ def _small(kind: str, *, default_cache: bool = False) -> list[str]:
     """Return the options that keep an engine small, and make it run on a CPU. On a GPU it captures CUDA graphs."""
     fills = default_cache and device() == "cuda"
     if kind == "vllm":
-        flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
+        flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256 --enable-scale-out"
         flags += "" if fills else " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
         if device() == "cpu":
             flags += " --enforce-eager"

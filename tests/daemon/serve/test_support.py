@@ -64,6 +64,11 @@ def test_serve_says_what_will_work_before_it_joins(tmp_path, monkeypatch, routes
     assert said in (str(events) if routes else result.output)
 
 
+@pytest.mark.parametrize(("release", "added"), [("0.24.0", False), ("0.34.1", True), ("0.35.0", False)])
+def test_vllm_gets_the_option_for_its_token_route_where_it_needs_one(tmp_path, release, added):
+    assert ("--enable-scale-out" in installed(tmp_path, "vllm", release).allowing(60).arguments) == added
+
+
 def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(tmp_path, monkeypatch):
     monkeypatch.setenv("SGLANG_USE_AITER", "1")
     monkeypatch.setenv("SGLANG_OPT_DEEPGEMM_HC_PRENORM", "1")
