@@ -266,6 +266,8 @@ class Rig:
         before = self.gateway.status
         await self.head.publish(stream, checkpoint)
         await self.until(lambda now: now.moves != before.moves or now.last_error not in {None, before.last_error})
+        if before.last_error:  # a move is listed before its calibration ends, and only then is the old error cleared
+            await self.until(lambda now: now.last_error != before.last_error)
         return self.gateway.status.last_error or self.gateway.status.moves[-1]
 
     async def until(self, condition):
