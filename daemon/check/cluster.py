@@ -19,11 +19,11 @@ from ..client.errors import LocalError
 from ..client.schemas import PublishProgress
 from ..config.home import Home
 from ..errors import DaemonError
-from ..pki import enrollment, identity
 from ..runtime.threads import finish
 from ..serve import daemon, engine
 from ..serve.engine_command import HOST
 from ..serve.processes import Process, Processes, child_environment
+from . import head_home
 from .host import POLL_S, Host, last_error
 from .steps import Steps
 from .workspace import temporary_folder
@@ -31,7 +31,6 @@ from .workspace import temporary_folder
 _STREAM: Final = "check"
 _SITE: Final = "check"
 _SHORT_PATH: Final = Path("/tmp")  # noqa: S108 -- it gets a private folder; a socket's path has at most 107 bytes
-_TOKEN_S: Final = 7 * 86400.0
 _STOP_S: Final = engine.STOP_S + daemon.STOP_S + 10
 
 
@@ -50,10 +49,9 @@ class Cluster:
         """Run the head, with the model as version 1. Raises DaemonError."""
         with engine.reserve_port(0) as port, temporary_folder(_SHORT_PATH) as sockets:
             self._sockets, home = sockets, Home(self._folder / "head")
-            local = {"socket": self._sockets / "head.sock"}
-            config = identity.init(home, site=_SITE, listen=f"{HOST}:{port}", storage={"slots": 1}, local=local)
-            self._token = enrollment.invite(home, identity.Identity.load(home), config, ttl_s=_TOKEN_S)
-            async with self._run("daemon", "--home", home.root) as process, AsyncClient(local["socket"]) as client:
+            socket = sockets / "head.sock"
+            self._token = head_home.create(home, _SITE, f"{HOST}:{port}", socket)
+            async with self._run("daemon", "--home", home.root) as process, AsyncClient(socket) as client:
                 while await process.wait_for(POLL_S) is None:
                     with contextlib.suppress(LocalError):
                         await client.streams()
