@@ -26,7 +26,7 @@ from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
 from .checks import holdings
 from .checks.comparison import Comparison
-from .checks.delta_check import DeltaCheck, derived_tensors, stale_modules
+from .checks.delta_check import DeltaCheck, derived_tensors, is_scratch, stale_modules
 from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
@@ -246,7 +246,8 @@ class Worker(ABC):
         match command:
             case Describe(checksums=True) if not self.asleep:
                 found = fingerprints(self.model, self.kv_addresses)
-                return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in found})
+                keys = [key for key in found if not is_scratch(key)]
+                return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in keys})
             case Describe(holdings=True):
                 device = self._map.device_path if self._map else ""
                 return msgspec.structs.replace(self._describe(), holdings=self._holdings, device=device)

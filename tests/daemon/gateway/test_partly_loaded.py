@@ -104,4 +104,5 @@ async def test_checksums_show_a_change_in_a_tensor_that_cannot_be_compared(serve
         await step(gateway, 1)
         before = await checksums()
         vllm.workers[1].model.packed.weight[0, 0] += 1
+        vllm.workers[1].model.qkv.workspace = torch.ones(4)
         assert {name for name, _ in before.items() ^ (await checksums()).items()} == {"packed.weight"}
