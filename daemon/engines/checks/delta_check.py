@@ -30,7 +30,7 @@ _CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parent
 """A hash of the plugin's source. It is computed at import, because an upgrade replaces the files under an engine."""
 _DISPATCHER: Final = re.compile(r"(prepare_finalize|dispatcher)\.")
 """Where vLLM and SGLang keep the object that sends tokens to experts, whatever its backend is."""
-_WORKSPACE: Final = re.compile(r"workspace|scratch")
+_WORKSPACE: Final = re.compile(r"(workspace|scratch)\w*(\.\d+)*$")
 
 
 class _Findings(msgspec.Struct):
@@ -42,6 +42,11 @@ class _Findings(msgspec.Struct):
     """Modules whose weights are reloaded, so that the engine recomputes the tensors of those in `stale`."""
     derived: set[tuple[str, str]] = set()
     """The derived tensors that existed when a comparison passed."""
+
+
+def is_scratch(key: Key) -> bool:
+    """Return whether a tensor is held where forward passes leave their own data."""
+    return bool(_DISPATCHER.search(key.attribute) or _WORKSPACE.search(key.attribute))
 
 
 def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int]) -> set[str]:
@@ -68,8 +73,7 @@ def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str
     fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
     for key, tensor in reachable_tensors(model):
         breathe()
-        is_scratch = _DISPATCHER.search(key.attribute) or _WORKSPACE.search(key.attribute)
-        if tensor.numel() > 1 and storage_id(tensor) not in fed and not is_scratch:
+        if tensor.numel() > 1 and storage_id(tensor) not in fed and not is_scratch(key):
             found.add((key.module, re.sub(r"\d+", "", key.attribute)))
     return found
 

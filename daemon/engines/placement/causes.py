@@ -15,7 +15,6 @@ from .repacker import Repacker
 
 _GLOBAL_SCALE: Final = re.compile(r"(scale_2|global_scale|input_scale)$")
 """A checkpoint with fused experts stores these per-tensor scales as vectors."""
-_OTHER_KERNELS: Final = "Start the engine with {0.flags}, if these kernels support the model."
 
 
 class Cause(enum.Enum):
@@ -43,8 +42,11 @@ class Cause(enum.Enum):
         "The engine merges or multiplies these per-tensor scales.",
         "To avoid reloads, keep them the same in each version.",
     )
-    KERNEL = "The kernel transforms these values, keeps sums of them, or orders them irregularly.", _OTHER_KERNELS
-    UNPROBED = "The kernel's set-up cannot run on a copy of its module, so its layout is unknown.", _OTHER_KERNELS
+    KERNEL = (
+        "The kernel transforms these values, keeps sums of them, or orders them irregularly.",
+        "Start the engine with {0.flags}, if these kernels support the model.",
+    )
+    UNPROBED = "The kernel's set-up cannot run on a copy of its module, so its layout is unknown.", ""
     CONVERTED = "The engine converts these tensors after loading, in a way that the plugin cannot follow.", ""
     CONSTANT = "These matrices were nearly constant at the last full load, so their order could not be confirmed.", ""
     STALE = "The delta check found a tensor near these weights that only a reload brings up to date.", ""
@@ -63,6 +65,16 @@ def is_narrow(dtype: torch.dtype) -> bool:
 def is_tensor_scale(name: str, stored: Format) -> bool:
     """Return whether a checkpoint tensor holds one scale for a whole matrix."""
     return "scale" in name and (prod(stored[1]) == 1 or bool(_GLOBAL_SCALE.search(name)))
+
+
+def runs_triton(module: torch.nn.Module) -> bool:
+    """Return whether a module's method names the backend or kernel that `Cause.KERNEL` would advise."""
+    members = getattr(getattr(module, "quant_method", None), "__dict__", {})
+    choices = *members.values(), getattr(members.get("runner"), "runner_backend", None)
+    return any(
+        each.name == "TRITON" if isinstance(each, enum.Enum) else type(each).__name__.startswith("Triton")
+        for each in choices
+    )
 
 
 def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:

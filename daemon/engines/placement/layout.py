@@ -24,7 +24,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format, formats_of
 from ..plugin_protocol import ReloadCause
 from ..slices import breathe
-from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes
+from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes, runs_triton
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
@@ -171,9 +171,7 @@ class Layout:
 
         After `always_reload`, it is not known what depends on what, so all modules with a repacked tensor count.
         """
-        return self._with_modules(self.repacked if self._reloaded else self.repacked.intersection(changed))
-
-    def _with_modules(self, names: set[str]) -> set[str]:
+        names = self.repacked if self._reloaded else self.repacked.intersection(changed)
         groups = {id(group): group for group in map(self._reloads.get, names) if group}
         return names.union(*groups.values())
 
@@ -407,6 +405,8 @@ class Layout:
         parameters = self._as_loaded.get(module) or _own(self._modules[module])
         if not (self._is_quantized(module) or any(each.dim() > 2 for each in parameters.values())):
             default = Cause.CONVERTED  # the engines' options choose kernels only for experts and quantized layers
+        elif probed and runs_triton(self._modules[module]):
+            default = Cause.CONVERTED
         differs = module in found.differing or module in self._requantized
         if probed and differs:
             return loaded, of_post_processing(loaded, loaded, default)
@@ -488,7 +488,7 @@ class Layout:
                 example=max(sorted(names := self._causes[cause]), key=self._size_bytes),
                 tensors=len(names),
                 size_bytes=sum(map(self._size_bytes, names)),
-                reloaded_bytes=sum(map(self._size_bytes, self._with_modules(names))),
+                reloaded_bytes=sum(map(self._size_bytes, self.to_reload(names))),
             )
             for cause in causes
         ]

@@ -57,13 +57,13 @@ class Field(NamedTuple):
     """
 
     def cast(self, values: torch.Tensor) -> torch.Tensor:
-        """Return the elements, in `dtype`, from which the field takes its bits."""
+        """Return the elements, in `dtype`, from which the field takes its bits. The values are on the host."""
         values = values.to(self.dtype)
         if not self.fnuz:
             return values
         if self.dtype == torch.float8_e4m3fn:
-            bits = as_integers(values)
-            return (bits * (bits != 0x80)).view(self.dtype)
+            bits = as_integers(values).numpy()  # several times faster than torch, and verification casts every byte
+            return torch.from_numpy(np.asarray(bits * (bits != 0x80))).view(self.dtype)
         if self.dtype.itemsize == 1:  # a bare exponent, in which 255 is NaN
             return (as_integers(values).clamp(max=253) + 1).view(self.dtype)
         return values * 2

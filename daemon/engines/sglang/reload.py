@@ -12,6 +12,7 @@ from ..checkpoint import MappedCheckpoint
 from ..placement.module_state import fixed_addresses
 from ..placement.repacker import Repacker, like
 from ..placement.tracing import extent, tensor_format
+from ..worker import UpdateRefusedError
 
 _RECORD: Final = "_patchswarm_as_loaded"
 
@@ -51,7 +52,11 @@ class SglangRepacker(Repacker):
     def reloading(
         self, idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]
     ) -> contextlib.AbstractContextManager[None]:
-        """Correct SGLang's reload, if any module needs it."""
+        """Correct SGLang's reload, if any module needs it. Raises UpdateRefusedError if it would destroy one."""
+        if any(module not in idle and _is_converted_once(module) for module in known):
+            raise UpdateRefusedError(
+                "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
+            )
         return _corrected_reload(idle, known) if idle or known else contextlib.nullcontext()
 
 
@@ -102,6 +107,12 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
         _replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
     ):
         yield
+
+
+def _is_converted_once(module: torch.nn.Module) -> bool:
+    """Return whether byte scales became those of block FP8 in FNUZ. SGLang then forgets the checkpoint's format."""
+    casts = {(first.dtype, getattr(module, name).dtype) for name, first in vars(module)[_RECORD].items()}
+    return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)
 
 
 def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -1,5 +1,6 @@
 """Each reloaded tensor has its true cause, and what a forward pass leaves behind is none."""
 
+import enum
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,8 @@ from patchswarm.daemon.engines.checks.delta_check import DeltaCheck, derived_ten
 from patchswarm.daemon.engines.placement.causes import Cause
 from patchswarm.daemon.engines.placement.module_state import fingerprints
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
+from patchswarm.daemon.engines.sglang.reload import SglangRepacker, record_parameters
+from patchswarm.daemon.engines.worker import UpdateRefusedError
 
 
 def causes(weights):
@@ -46,6 +49,23 @@ def test_a_conversion_is_named_with_its_remedy_and_its_cost(convert, dtype, caus
     assert (found.example, found.tensors) == ("0.0.0.weight", len(names))
     assert found.size_bytes == sum(tensors[name].nbytes for name in names)
     assert found.reloaded_bytes == sum(each.nbytes for each in tensors.values())
+
+
+def test_the_kernels_that_already_run_are_no_remedy():
+    def convert(layer):
+        layer.quant_method.runner = SimpleNamespace(runner_backend=enum.Enum("Backend", "TRITON").TRITON)
+        layer.weight.data.neg_()
+
+    assert [each.remedy for each in calibrated(convert, checkpoint(0))[1].reload_causes()] == [""]
+
+
+def test_sglang_does_not_begin_a_reload_whose_conversion_works_only_once():
+    layer, repacker = sharded_model.layer(4, 32, dtype=FP8), SglangRepacker(torch.bfloat16)
+    layer.quant_method, layer.scale = object(), sharded_model.layer(4, 1, dtype=torch.uint8).weight
+    record_parameters(layer)
+    layer.weight.data, layer.scale.data = layer.weight.data.view(torch.float8_e4m3fnuz), torch.ones(1, 1)
+    with pytest.raises(UpdateRefusedError, match="only at its start"):
+        repacker.reloading((), {layer})
 
 
 def test_a_lack_of_memory_is_the_cause_only_while_it_lasts():
@@ -85,17 +105,19 @@ def test_several_causes_are_told_apart_and_only_this_release_trusts_its_stale_mo
     [
         ("prepare_finalize", None, False),
         ("dispatcher", None, False),
-        ("workspace", torch.zeros(4), False),
+        ("experts.workspace", torch.zeros(4), False),
+        ("workspaces.packed", torch.zeros(4), True),
         ("dispatcher", torch.zeros(4), True),  # a load derives it
         ("fused_experts", None, True),  # a request may have derived it
     ],
 )
 def test_only_what_can_follow_from_the_weights_is_stale(helper, reloaded, stale):
     engine, weights = calibrated(rename, checkpoint(0))
-    derived, state = derived_tensors(engine, weights), SimpleNamespace(last=torch.ones(4))
+    helper, _, name = helper.partition(".")
+    derived, state = derived_tensors(engine, weights), {name or "last": torch.ones(4)}
     setattr(engine.layers[1].quant_method, helper, state)
-    assert (derived_tensors(engine, weights) > derived) == (helper == "fused_experts")
-    patched, state.last = fingerprints(engine), reloaded
+    assert (derived_tensors(engine, weights) > derived) == (stale and helper != "dispatcher")
+    patched, state[name or "last"] = fingerprints(engine), reloaded
     assert stale_modules(patched, fingerprints(engine)) == ({"layers.1"} if stale else set())
 
 

@@ -16,7 +16,7 @@ from patchswarm.daemon.engines import slices as _slices  # noqa: E402
 from patchswarm.daemon.engines.checks.reload_check import Marks, destinations  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
-from patchswarm.daemon.engines.relative import RelativeMap  # noqa: E402
+from patchswarm.daemon.engines.relative import NotRelativeError, RelativeMap  # noqa: E402
 
 ROWS, COLUMNS, EXPERTS, LAYERS = 24, 16, 3, 2
 FP8 = torch.float8_e4m3fn
@@ -147,7 +147,7 @@ def test_patched_elements_are_where_a_fresh_load_puts_them(name):
     assert weights.verify(checkpoint(1, dtype)).mismatched == ()
 
 
-def test_a_negative_zero_that_became_nan_in_fnuz_is_found_and_no_such_value_is_read_back():
+def test_a_negative_zero_that_became_nan_in_fnuz_is_found_and_no_such_value_is_read_back(monkeypatch):
     tensors = checkpoint(0, FP8)
     tensors["0.0.0.weight"][0, 0] = -0.0
     engine, weights = calibrated(to_fnuz, tensors)
@@ -156,6 +156,9 @@ def test_a_negative_zero_that_became_nan_in_fnuz_is_found_and_no_such_value_is_r
     assert not weights.holds(tensors, ["layers.0.weight"])
     assert weights.verify(tensors).mismatched == ("0.0.0.weight",)
     assert RelativeMap(weights, tensors).kept_names == tensors.keys()
+    monkeypatch.setattr("patchswarm.daemon.engines.relative.SMALL_KEPT_BYTES", 0)  # as for a model of a real size
+    with pytest.raises(NotRelativeError, match="cannot be read back"):
+        RelativeMap(weights, tensors)
 
 
 def test_a_reload_that_skips_padded_rows_is_noticed():
