@@ -1,21 +1,32 @@
 """The operations that the pretend device runs, and their dtypes.
 
-The list is cautious: it holds what the code under test may rely on in CUDA and ROCm builds from torch 2.6 on. FP8 and
-the wide unsigned integers can therefore be moved and cast, but not computed with. Before you add an operation, look up
-its `AT_DISPATCH` macro in torch's `aten/src/ATen/native/cuda`.
+The list follows the CUDA dtypes in torch 2.13's operator tests (`common_methods_invocations.py`). For FP8, FP4 and the
+wide unsigned integers, which those mostly omit, it follows the copy, fill, cat and item kernels. It has not been run on
+a GPU, nor compared with ROCm or with each older release. Older ones lack `frexp` of BF16 and strided copies of FP4.
+
+Options such as `round`'s `decimals` are not checked, and `to` and `copy_` do not consult the list. Before you add an
+operation, look up its `AT_DISPATCH` macro in torch's `aten/src/ATen/native/cuda`.
 """
 
 import torch
-
-FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64}
-INTEGERS = {torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
-ORDINARY = FLOATS | INTEGERS | {torch.bool}
-EVERY = {each for each in vars(torch).values() if isinstance(each, torch.dtype)}
 
 
 def _names(text):
     return set(text.split())
 
+
+def _dtypes(text):
+    """Return those of the named dtypes that this torch has."""
+    return {getattr(torch, name) for name in _names(text) if hasattr(torch, name)}
+
+
+FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64}
+INTEGERS = {torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64}
+ORDINARY = FLOATS | INTEGERS | {torch.bool}
+FP8 = {torch.float8_e4m3fn, torch.float8_e4m3fnuz, torch.float8_e5m2, torch.float8_e5m2fnuz}
+JOINABLE = ORDINARY | FP8 | {torch.uint16, torch.uint32, torch.uint64, torch.complex64, torch.complex128}
+CASTABLE = JOINABLE | _dtypes("float8_e8m0fnu")
+COPYABLE = CASTABLE | _dtypes("float4_e2m1fn_x2")
 
 VIEWS = _names("""
     as_strided chunk detach dim element_size expand expand_as has_compatible_shallow_copy_type hash is_complex
@@ -26,23 +37,29 @@ VIEWS = _names("""
 """They start no kernel, and read no element."""
 
 _KERNELS = [
+    (COPYABLE, "clone contiguous deepcopy empty empty_strided flatten repeat reshape reshape_as"),
     (
-        EVERY,
-        """as_tensor bfloat16 bool byte cat clone contiguous copy deepcopy double empty empty_strided fill flatten float
-        format full full_like half int item long new_full new_ones new_zeros ones ones_like pad repeat repr reshape
-        reshape_as stack tensor tolist type_as zero zeros zeros_like""",
+        CASTABLE,
+        """as_tensor bfloat16 bool byte copy double fill float format full full_like half int item long new_full
+        new_ones new_zeros ones ones_like tensor tolist type_as zero zeros zeros_like""",
     ),
+    (JOINABLE, "cat repr stack"),
     (
         ORDINARY,
-        """abs add all allclose amax amin aminmax any arange clamp clamp_max clamp_min count_nonzero cumsum div eq equal
-        flip gather ge getitem gt index index_add index_copy index_fill index_put index_select isfinite isinf isnan le
-        logical_and logical_not logical_or lt masked_fill masked_select max maximum min minimum mul nan_to_num ne
-        nonzero randint random repeat_interleave roll scatter setitem sign sort sum take truediv unique where""",
+        """abs add all amax amin aminmax any count_nonzero eq equal flip gather ge getitem gt index index_add index_copy
+        index_fill index_put index_select isfinite isinf isnan le logical_and logical_not logical_or lt masked_fill
+        masked_select max maximum min minimum mul nan_to_num ne nonzero pad repeat_interleave roll scatter setitem sign
+        sort sum take truediv unique where""",
     ),
-    (FLOATS | INTEGERS, "argmax argmin ceil floor floor_divide floordiv ldexp mod neg pow remainder round sub"),
+    (
+        FLOATS | INTEGERS,
+        """arange argmax argmin ceil clamp clamp_max clamp_min cumsum div floor floor_divide floordiv ldexp mod neg pow
+        randint random remainder round sub""",
+    ),
     (INTEGERS | {torch.bool}, "and bitwise_and bitwise_not bitwise_or bitwise_xor invert or xor"),
     (INTEGERS, "bitwise_left_shift bitwise_right_shift lshift rshift"),
-    (FLOATS, "bmm dot exp exp2 frexp linear log2 matmul mean mm normal rand rand_like randn randn_like reciprocal"),
+    (FLOATS, "allclose bmm dot exp exp2 frexp linear log2 matmul mean mm reciprocal"),
+    (FLOATS, "normal rand rand_like randn randn_like"),
 ]
 _DTYPES = {name: dtypes for dtypes, names in _KERNELS for name in _names(names)}
 
