@@ -13,6 +13,7 @@ import msgspec
 Generation = Sequence[tuple[str, float]]
 """Greedy tokens with their logprobs."""
 
+REPEATS: Final = 3
 _MARGIN: Final = 3.0
 """Logprobs may differ by so many times the most that fresh engines differ from themselves."""
 _CLEAR: Final = 2.0
@@ -26,7 +27,7 @@ class Observation:
     """What one engine computes and holds at one version."""
 
     rounds: Sequence[Sequence[Generation]]
-    """Repetitions of the same requests, at least one on each replica."""
+    """Repetitions of the same requests, `REPEATS` on one replica after another."""
     checksums: Mapping[str, tuple[str, ...]]
     """The ranks' checksums of each tensor. They are empty if requests change it."""
 
@@ -76,14 +77,15 @@ def compare(updated: Observation, fresh: Sequence[Observation], earlier: Sequenc
         noise = max([noise, *itertools.starmap(_distance, pairs)])
     differing = sorted(name for name in names if updated.checksums[name] != fresh[0].checksums[name])
     effect, distances = statistics.median(_distances(earlier[0], fresh)), _distances(updated, fresh)
+    # A replica's median forgives a kernel that rounds differently now and then.
+    typical = max(statistics.median(distances[at : at + REPEATS]) for at in range(0, len(distances), REPEATS))
     halfway = max(noise + effect, _MARGIN * noise) / 2
     return Comparison(
         tensors=len(names),
         skipped=len(updated.checksums.keys() | fresh[0].checksums.keys()) - len(names),
         differing=len(differing),
         examples=differing[:_MAX_NAMED],
-        # The median forgives a kernel that rounds differently now and then, but must not hide one stale replica.
-        distance=max(distances) if max(distances) > halfway else statistics.median(distances),
+        distance=max(distances) if max(distances) > halfway else typical,
         tolerance=min(_MARGIN * noise, halfway) if effect > _CLEAR * noise else _MARGIN * noise,
         noise=noise,
         effect=effect,

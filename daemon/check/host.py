@@ -22,7 +22,7 @@ from ..gateway.status import Status
 from ..runtime.threads import first
 from ..serve.engine_output import find_cause
 from ..serve.processes import Process
-from .comparison import Generation, Observation
+from .comparison import REPEATS, Generation, Observation
 
 POLL_S: Final = 0.2
 _PROMPTS: Final = (
@@ -34,7 +34,6 @@ _PROMPTS: Final = (
     'The server answered {"status": 404, "detail":',
 )
 _TOKENS: Final = 12
-_REPEATS: Final = 3
 _CLIENTS: Final = 3
 _FAILURE_S: Final = 5.0
 """How long a failed update is watched. The gateway repeats one that had a passing cause after a second."""
@@ -127,7 +126,7 @@ class Host:
         before = await self._checksums()
         # One request at a time, because the rounding depends on the batch.
         count = self.status.replicas
-        routes = [{RANK_HEADER: str(each % count)} if count > 1 else {} for each in range(max(_REPEATS, count))]
+        routes = [{RANK_HEADER: str(each)} if count > 1 else {} for each in range(count) for _ in range(REPEATS)]
         rounds = [[await self._generate(prompt, _TOKENS, route) for prompt in _PROMPTS] for route in routes]
         after = await self._checksums()
         await self.look()
@@ -163,8 +162,7 @@ class Host:
         return generation
 
     async def _ask(self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None) -> Any:
-        """The gateway limits the time of what it asks the engine, and holds a request through any reload."""
-        timeout = aiohttp.ClientTimeout(self._timeout_s if method == "GET" else None)
+        timeout = aiohttp.ClientTimeout((_LIMIT_STARTS + 1) * self._timeout_s)  # a request waits through any reload
         try:
             async with self._session.request(method, path, json=body, headers=headers, timeout=timeout) as response:
                 if response.status == 200:

@@ -53,8 +53,8 @@ class Redaction:
         return name == "--api-key" and self.arguments[-1] == name
 
     def _argument(self, name: str, text: str) -> str:
-        if text and _PLACE_NAME.search(name) and "/" not in text:  # as a secret, a common word would vanish everywhere
-            return _HIDDEN
+        if text and _PLACE_NAME.search(name):  # as a secret, a common word would vanish everywhere
+            return _HIDDEN if text.isalpha() else str(self._value(text, is_secret=True))
         is_cut_short = len(name) > 3 and any(each.startswith(name.replace("_", "-")) for each in _SECRET_OPTIONS)
         is_secret = is_cut_short or bool(_SECRET_NAME.search(name))
         try:
