@@ -19,6 +19,12 @@ def serving(head, root, *flags):
     return Serve(root, [*outside, *arguments, *flags], environment | {"XDG_CACHE_HOME": str(root / "cache")}, 900)
 
 
+def variant(source, tensors, **settings):
+    model = models.write_variant(source, source.with_name("variant"), tensors)
+    (model / "config.json").write_text(json.dumps(json.loads((source / "config.json").read_text()) | settings))
+    return model
+
+
 def size(folder, *texts):
     return sum(each.nbytes for name, each in models.read_tensors(folder).items() if any(map(name.count, texts)))
 
@@ -27,9 +33,7 @@ def size(folder, *texts):
 async def test_serve_ends_after_one_start_if_half_of_the_experts_are_dropped(setup, head, root):
     whole = models.write_model(root / "whole", moe=True)
     tensors = {name: each[:2] if ".gate." in name else each for name, each in models.read_tensors(whole).items()}
-    model = models.write_variant(whole, root / "model", tensors)
-    (model / "config.json").write_text(json.dumps(json.loads((whole / "config.json").read_text()) | {"num_experts": 2}))
-    await head.publish("qwen", model)
+    await head.publish("qwen", variant(whole, tensors, num_experts=2))
     async with serving(head, root) as serve:
         await serve.until(lambda: "stopping vllm" in serve.log, running=False)
         assert "no rank loads 'model.layers.0.mlp.experts.2.down_proj.weight' (one of 12 " in serve.log
@@ -39,7 +43,10 @@ async def test_serve_ends_after_one_start_if_half_of_the_experts_are_dropped(set
 
 @pytest.mark.real_start
 async def test_a_pipeline_without_a_draft_lists_the_mtp_layer(setup, head, root):
-    model = write_mtp_model(root / "model")
+    source = write_mtp_model(root / "model")
+    tensors = {name: each for name, each in models.read_tensors(source).items() if "layers.0." not in name}
+    tensors |= {name.replace("layers.1.", "layers.0."): each.clone() for name, each in tensors.items()}
+    model = variant(source, tensors, first_k_dense_replace=0)  # vLLM wants experts on every stage
     mtp = f"model.layers.{json.loads((model / 'config.json').read_text())['num_hidden_layers']}."
     await head.publish("qwen", model)
     async with serving(head, root, "--pipeline-parallel-size", "2") as serve:
