@@ -117,7 +117,8 @@ class Loader:
         """Why `plan_without_files` last returned None."""
         self.layout: LayoutInfo | None = None
         """How the workers hold the loaded version, if they report that."""
-        self._layout_due = False
+        self.layout_due = False
+        """Whether a calibration has left work for `update_layout`."""
         self._combine = lru_cache(2)(coverage.combine)
         self._relative_problem = "the engine holds no known version"
         self._ranks = 0
@@ -187,14 +188,14 @@ class Loader:
     def _note_load(self, replies: list[Reply]) -> None:
         """Record the replies to a load or a commit, which may have changed the layout."""
         self.calibrating = any(reply.pending for reply in self._note(replies))
-        self._layout_due |= any(reply.calibrated for reply in replies)
+        self.layout_due |= any(reply.calibrated for reply in replies)
 
     async def update_layout(self) -> None:
         """Renew `layout` after a calibration, outside the pause. A failure only leaves it unknown until next time."""
-        if self._layout_due:
+        if self.layout_due:
             try:
                 await self._read_layout()
-                self._layout_due = False
+                self.layout_due = False
             except EngineError:
                 self.layout = None
 
@@ -378,7 +379,7 @@ class Loader:
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""
         self._no_plugin = await self._engine.probe_plugin()
-        self._base, self.layout, self._layout_due = {}, None, False
+        self._base, self.layout, self.layout_due = {}, None, False
         if not ((await self._engine.running()).label or "").isdecimal():
             self._loaded, self._dtypes, self._settings = {}, {}, {}
         if model := await self._engine.base_model():

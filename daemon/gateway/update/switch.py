@@ -190,7 +190,6 @@ class VersionSwitch:
                 self.record(report)
                 if self._loader.calibrating:
                     await self._calibrate(version, leased=leased or not follower.on_demand)
-                await self._loader.update_layout()
         return True
 
     def record(self, report: UpdateReport) -> None:

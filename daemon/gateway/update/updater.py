@@ -220,6 +220,9 @@ class Updater:
             self.attempts.failed(version, error, back_off=self.context.machine.state is State.ERROR)
         else:
             self.attempts.succeeded()
+            if self.loader.layout_due:
+                async with self.context.lock:
+                    await self.loader.update_layout()
 
     async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
         """Return the version to load next. An engine that is far behind takes its deltas in stages."""

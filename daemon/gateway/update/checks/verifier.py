@@ -135,6 +135,7 @@ class Verifier:
                 self.schedule.abandon()
                 raise EngineUnavailableError(f"cannot verify: {error}") from None
             self._record(number, replies)
+            await self._loader.update_layout()  # the answer lists the unused tensors
         return number, replies
 
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
