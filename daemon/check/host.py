@@ -133,10 +133,13 @@ class Host:
         return Observation(rounds, {name: value if before.get(name) == value else () for name, value in after.items()})
 
     async def _checksums(self) -> dict[str, tuple[str, ...]]:
-        if self.status.layout is None:
-            return {}
         self._show("verifying")
-        answer = await self._ask("POST", "/patchswarm/verify?checksums=true", {})
+        try:
+            answer = await self._ask("POST", "/patchswarm/verify?checksums=true", {})
+        except CheckFailedError:
+            if self.status.layout is None:  # the engine has no plugin
+                return {}
+            raise
         if wrong := [name for rank in answer["ranks"] for name in rank["mismatched"]]:
             raise CheckFailedError(f"tensor {wrong[0]!r} in the engine differs from version {answer['version']}")
         found: dict[str, list[str]] = {}

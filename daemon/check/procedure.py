@@ -42,7 +42,8 @@ class Procedure:
             originals = [await self._observe(host)]
             await first(self._take_steps(host), host.traffic())
             stepped = await self._observe(host)
-            report.verification = host.status.verification
+            report.verification, report.layout = host.status.verification, host.status.layout
+            _require_no_fallback(report)
         async with self._start("afresh on the last step", "--update", "full") as host:
             finals = [await self._observe(host)]
             await self._reload(host, 0)
@@ -104,11 +105,17 @@ class Procedure:
                 raise CheckFailedError(f"deltas are still compared with a full reload after {_MAX_STEPS} steps")
             self.begin(f"Applying step {len(steps) + 1} under traffic")
             await self._update(host, len(steps) + 1)
-            steps.append(step := host.status.moves[-1])
+            steps.append(host.status.moves[-1])
             report.layout, report.requests = host.status.layout, host.answered
             _require_no_repair(host)
-            if (steps[0].method, step.method) == ("delta", "full") and report.layout and report.layout.patched_bytes:
-                raise CheckFailedError(f"step {len(steps)} fell back to a full reload: {step.reason}")
+
+
+def _require_no_fallback(report: Report) -> None:
+    """An engine that has taken one delta must take all, unless the delta check has left it nothing to patch."""
+    if report.steps[0].method == "delta" and report.layout and report.layout.patched_bytes:
+        for number, step in enumerate(report.steps, 1):
+            if step.method == "full":
+                raise CheckFailedError(f"step {number} fell back to a full reload: {step.reason}")
 
 
 def _require_no_repair(host: Host) -> None:

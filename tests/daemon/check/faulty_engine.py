@@ -22,7 +22,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 import torch
 from aiohttp import web
 from daemon.engines.sharded_model import MappedCheckpoint, ModelWorker, layer
-from daemon.gateway.drivers.contract_vllm import ContractVllm
+
+from daemon.gateway.drivers import contract_vllm
 
 
 class Model(torch.nn.Module):
@@ -52,7 +53,7 @@ class Model(torch.nn.Module):
         return float(abs(self.captured if given.fault == "captured" else self.matrix.weight.float().numpy()).sum())
 
 
-class Engine(ContractVllm):
+class Engine(contract_vllm.ContractVllm):
     tuning = random.random()
 
     def routes(self, app):
@@ -61,7 +62,7 @@ class Engine(ContractVllm):
 
     async def resume(self, request):
         if (given.fault, self.label) == ("flip", "3") and self.count("/resume") < 3:
-            self.workers[1].model.matrix.weight.view(torch.int16)[5, 7] ^= 1
+            self.ranks[1].matrix.weight.view(torch.int16)[5, 7] ^= 1
         if (given.fault, self.label) == ("crash", "3"):
             os._exit(1)
         return await super().resume(request)
@@ -70,7 +71,7 @@ class Engine(ContractVllm):
         count = (await request.json())["max_tokens"]
         await asyncio.sleep(0.02)
         await self.until(lambda: not self.paused)
-        total = sum(worker.model() for worker in self.workers)
+        total = sum(model() for model in self.ranks)
         noise = 1e-3 * (given.fault == "noise")
         logprobs = [-total + noise * (self.tuning + random.random()) for _ in range(count)]
         return web.json_response({"choices": [{"logprobs": {"tokens": ["a"] * count, "token_logprobs": logprobs}}]})
@@ -80,7 +81,9 @@ async def main():
     torch.set_num_threads(1)
     engine = Engine(given.model, given.api_key)
     engine.port = int(given.port)
-    engine.workers = [ModelWorker(Model(rank), given.model) for rank in range(2)]
+    engine.ranks = [Model(rank) for rank in range(2)]
+    engine.workers = [] if given.fault == "no-plugin" else [ModelWorker(each, given.model) for each in engine.ranks]
+    contract_vllm.read_weights = lambda path: [each.reload(MappedCheckpoint(path)) for each in engine.ranks]
     async with engine:
         await asyncio.Event().wait()
 

@@ -96,6 +96,14 @@ def test_an_engine_that_repeats_neither_its_logprobs_nor_its_buffers_passes_and_
 
 
 @pytest.mark.extended
+def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_reload(check):
+    code, output, _ = check.run("--", "--fault", "no-plugin")
+    assert code == 0
+    for text in ("but every step reloads the whole model", "Tensors are not compared", "Logprobs are equal"):
+        assert text in output
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "problem"),
     [
