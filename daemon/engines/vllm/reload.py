@@ -44,7 +44,7 @@ class VllmRepacker(Repacker):
         recorded = info.restore_metadata[0]
         kept = {name: each for name, each in module.named_parameters(recurse=False) if name in SKIP_TENSORS}
         return {
-            name: restore_layer_refs(like(each, each.data.to("meta")), module)
+            name: _unwrapped(restore_layer_refs(like(each, each.data.to("meta")), module))
             for name, each in (recorded and recorded | kept).items()
         }
 
@@ -71,6 +71,13 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
             undo.enter_context(_wrapped(model, "load_weights", _load_with_plain_copies))
             undo.enter_context(_wrapped(layerwise, "_copy_and_restore_kernel_tensors", _restore_for_kernels))
         yield
+
+
+def _unwrapped(parameter: Any) -> Any:
+    """Remove the wrapper that a layerwise reload leaves on a recorded parameter. It ignores all later loads."""
+    if hasattr(parameter, "weight_loader"):
+        parameter.weight_loader = layerwise._get_original_loader(parameter)  # noqa: SLF001 -- no public way
+    return parameter
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
