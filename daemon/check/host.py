@@ -124,6 +124,7 @@ class Host:
         self._show("generating")
         await asyncio.gather(*(self._generate(prompt, 2 * _TOKENS) for prompt in _PROMPTS))
         before = await self._checksums()
+        self._show("generating")
         # One request at a time, because the rounding depends on the batch.
         count = self.status.replicas
         routes = [{RANK_HEADER: str(each)} if count > 1 else {} for each in range(count) for _ in range(REPEATS)]

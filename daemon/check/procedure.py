@@ -112,7 +112,7 @@ class Procedure:
 
 def _require_no_fallback(report: Report) -> None:
     """An engine that has taken one delta must take all, unless the delta check has left it nothing to patch."""
-    if report.steps[0].method == "delta" and report.layout and report.layout.patched_bytes:
+    if any(step.method == "delta" for step in report.steps) and report.layout and report.layout.patched_bytes:
         for number, step in enumerate(report.steps, 1):
             if step.method == "full":
                 raise CheckFailedError(f"step {number} fell back to a full reload: {step.reason}")

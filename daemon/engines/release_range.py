@@ -27,8 +27,9 @@ class ReleaseRange:
         return f"{self.engine} {first} to {last}" if last else f"{self.engine} {first} or later"
 
     def too_old(self, release: str) -> str:
-        """Return a sentence if the release precedes the range, or else ""."""
-        return f"the plugin supports {self}, not {release}" if () < numbers(release) < self.first else ""
+        """Return a sentence if the release precedes the range, or else "". A build from source may have a stale tag."""
+        is_older = () < numbers(release) < self.first and ".dev" not in release
+        return f"the plugin supports {self}, not {release}" if is_older else ""
 
     def is_newer(self, release: str) -> bool:
         """Return whether the release follows the range."""

@@ -87,13 +87,14 @@ def find_support(kind: str, program: Path, environment: Mapping[str, str]) -> Su
 def _judge(found: _Found, supported: ReleaseRange, route: str) -> Support:
     result = partial(Support, found.release, found.plugin, deltas=False)
     engine, series = f"{supported.engine} {found.release}", numbers(found.release)[:2]
+    is_below = bool(found.release) and numbers(found.release) < supported.first
+    if is_below and not found.has_route:
+        return result(notice=f"{engine} has no {route}, so no update can work; install {supported}", updates=False)
     if too_old := supported.too_old(found.release):
-        if not found.has_route:
-            return result(notice=f"{engine} has no {route}, so no update can work; install {supported}", updates=False)
         return result(notice=f"{too_old}, {_FULL}; upgrade {supported.engine}")
     if not found.plugin:
         return result(notice=f"the engine has no plugin, {_FULL}; {_INSTALL}")
-    if supported.is_newer(found.release) or (found.release and not series):
+    if supported.is_newer(found.release) or is_below:
         notice = "the plugin will try deltas under its usual checks, and updates are full reloads if it cannot load"
         notice += "; if deltas work, --rebuild on-demand spares a new home the files of each step"
         return result(notice=f"{engine} is not among the supported releases ({supported}): {notice}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 from math import prod
+from typing import Final
 
 import torch
 
@@ -17,6 +18,7 @@ from ..plugin_protocol import Holdings
 
 Causes = Mapping[tuple[str, str], set[str]]
 """The tensors that cannot be patched, by cause and remedy."""
+_EXPERTS: Final = (".w13_weight", ".w2_weight", ".w13_weight_packed", ".w13_qweight")
 
 
 def report(model: torch.nn.Module, weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) -> Holdings:
@@ -52,12 +54,13 @@ def report(model: torch.nn.Module, weights: WeightMap, causes: Causes, *, reload
 
 
 def _unfed(weights: WeightMap) -> list[str]:
-    """Return the unquantized weights into which nothing is copied. An engine may fill a quantized one afterwards."""
+    """Return the weights into which nothing is copied, except quantized ones that the engine may fill afterwards."""
+    stored = {dtype for name, (dtype, _) in weights.source_formats.items() if ".experts." in name}
     names = (weights.trace.unfilled - weights.trace.sources.keys()) & weights.formats.keys()
     return [
         name
         for name in sorted(names)
         for dtype, shape, _ in [weights.formats[name]]
-        if name.endswith((".weight", ".w13_weight", ".w2_weight")) and len(shape) > 1
-        if dtype.is_floating_point and dtype.itemsize > 1
+        if name.endswith((".weight", *_EXPERTS)) and len(shape) > 1
+        if (dtype.is_floating_point and dtype.itemsize > 1) or (name.endswith(_EXPERTS) and dtype in stored)
     ]

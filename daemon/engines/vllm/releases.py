@@ -19,6 +19,10 @@ from ..release_range import ReleaseRange, numbers
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
 DIRECT: Final = "_ckpt_param_names"
 """From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
+_NEED_THEIR_HOOK: Final = tuple(
+    f"vllm.models.{name}." for name in ("deepseek_v4.amd", "deepseek_v4.common", "dots3_note")
+)
+"""0.33 reloads these wrongly. The other models' hooks leave the weights alone, or their loaders call them."""
 
 
 def needed_options(release: str) -> list[str]:
@@ -39,12 +43,17 @@ def traceable_loaders() -> Iterator[None]:
         yield
 
 
+def hook_problem(model: Any) -> str:
+    """Return why a model can take only the engine's own full reloads, or ""."""
+    if _finalizer() is None and hasattr(model, "process_weights_after_loading"):
+        return f"vLLM before 0.34 does not repeat the post-load hook of {type(model).__name__}; upgrade vLLM"
+    return ""
+
+
 def model_refusal(model: Any) -> str:
     """Return why this release cannot update a model, or ""."""
-    if _finalizer() is None and hasattr(model, "process_weights_after_loading"):
-        return (
-            f"vLLM before 0.34 does not run the post-load hook of {type(model).__name__} after a reload; upgrade vLLM"
-        )
+    if type(model).__module__.startswith(_NEED_THEIR_HOOK) and (problem := hook_problem(model)):
+        return problem
     try:
         for module in model.modules():
             if hasattr(module, "validate_weight_reload"):

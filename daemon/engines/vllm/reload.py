@@ -75,9 +75,13 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
 
 def _unwrapped(parameter: Any) -> Any:
     """Remove the wrapper that a layerwise reload leaves on a recorded parameter. It ignores all later loads."""
-    if hasattr(parameter, "weight_loader"):
-        parameter.weight_loader = layerwise._get_original_loader(parameter)  # noqa: SLF001 -- no public way
+    while _is_wrapped(parameter):
+        parameter.weight_loader = parameter.weight_loader.__wrapped__
     return parameter
+
+
+def _is_wrapped(parameter: Any) -> bool:
+    return getattr(getattr(parameter, "weight_loader", None), "__name__", "") == "online_process_loader"
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
@@ -157,7 +161,7 @@ class _PlainCopies(TorchDispatchMode):
             for name, tensor in get_layer_tensors(layer).items():
                 if tensor.is_meta:
                     self._owners[storage_id(tensor)] = layer, name, tensor
-                if getattr(getattr(tensor, "weight_loader", None), "__name__", "") == "online_process_loader":
+                if _is_wrapped(tensor):
                     tensor.weight_loader = _outside_modes(tensor.weight_loader)
 
     def feed(self, weights: Iterable[Any]) -> Iterator[Any]:

@@ -22,7 +22,7 @@ from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
 from ..refused_options import refusal
-from .releases import model_refusal, run_hooks
+from .releases import hook_problem, model_refusal, run_hooks
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 
@@ -59,7 +59,7 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Store the stream and the daemon's address. This backend needs no rendezvous."""
-        if problem := model_refusal(self.model):
+        if problem := model_refusal(self.model) or hook_problem(self.model):
             raise BadInputError(problem)
         self._init = init_info
 

@@ -41,6 +41,8 @@ class VllmWorker(Worker):
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
         if problem := releases.model_refusal(self.model):
             self.refusal = f"{FORBIDDEN}: {problem}"
+        elif problem := releases.hook_problem(self.model):
+            raise NotImplementedError(problem)  # the gateway then does without the plugin
 
     def handle(self, message: str) -> Reply:
         """Run a command with vLLM's configuration set, as its loaders expect."""

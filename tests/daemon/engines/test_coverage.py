@@ -184,3 +184,14 @@ def test_a_report_is_small_for_150_000_tensors_with_scattered_experts():
         for kind in ("weight", "weight_scale_inv")
     )
     assert len(pack(tensors)) < 16_000
+
+
+@pytest.mark.parametrize(("stored", "refused"), [(torch.float8_e4m3fn, True), (torch.bfloat16, False)])
+def test_empty_quantized_experts_are_a_gap_unless_the_engine_quantizes_them_itself(stored, refused):
+    model, experts, attention = torch.nn.Module(), torch.nn.Module(), layer(4, 4)
+    experts.w13_weight = layer(1, 4, 4, dtype=torch.float8_e4m3fn).weight
+    model.layers = torch.nn.ModuleList([torch.nn.ModuleDict({"q": attention, "experts": experts})])
+    model.load_weights = lambda weights: [attention.weight.copy_(each) for name, each in weights if ".q." in name]
+    tensors = {"layers.0.q.weight": torch.ones(4, 4), "layers.0.experts.0.up.weight": torch.ones(4, 4).to(stored)}
+    gap = combine([report(model, WeightMap(model, tensors), {})], 1).gap
+    assert gap == "no rank loads 'layers.0.experts.0.up.weight'" * refused

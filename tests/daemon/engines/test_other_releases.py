@@ -9,6 +9,7 @@ from real_engines import interface
 
 from patchswarm.daemon.engines import sglang_plugin, vllm_plugin
 from patchswarm.daemon.engines.plugin_protocol import METHOD
+from patchswarm.daemon.engines.vllm import releases
 from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
 
 
@@ -89,6 +90,17 @@ async def test_vllms_own_calls_get_their_arguments_and_a_command_gets_an_error(m
     assert await Client().collective_rpc_async("other", new=1) == ("other", 1)
     assert await Client().collective_rpc_async(METHOD, 5, kwargs={"a": 1}) == [1, 2]
     Client.call_utility_all_async.assert_called_once_with("collective_rpc", METHOD, 5, (), {"a": 1})
+
+
+@pytest.mark.parametrize(("package", "refused"), [("deepseek_v4.amd", True), ("deepseek_v4.nvidia", False)])
+@pytest.mark.parametrize("is_old", [True, False])
+def test_a_hook_that_vllm_does_not_repeat_rules_out_deltas_and_only_wrong_reloads(
+    monkeypatch, package, refused, is_old
+):
+    monkeypatch.setattr(releases, "_finalizer", lambda: None if is_old else Mock())
+    members = {"__module__": f"vllm.models.{package}.model", "process_weights_after_loading": Mock(), "modules": list}
+    model = type("Model", (), members)()
+    assert (bool(releases.hook_problem(model)), bool(releases.model_refusal(model))) == (is_old, is_old and refused)
 
 
 def test_the_check_of_a_wheel_follows_imports_and_bases_and_finds_what_is_missing(tmp_path):

@@ -96,6 +96,7 @@ async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, v
 async def test_an_update_asks_for_the_condition_once_and_compares_nothing_that_is_not_due(serve, step, vllm):
     async with serve(watch_s=600, delta_check=False) as gateway:
         await step(gateway, 1)
+        await gateway.until(lambda status: status.layout)
         vllm.calls.clear()
         await step(gateway, 2)
     assert (sum("Describe" in str(body) for _, body in vllm.calls), slices(vllm)) == (1, 0)

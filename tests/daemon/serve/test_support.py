@@ -41,6 +41,7 @@ def installed(root, kind, release, plugin="0.4.0", *, routes="/weight_info /upda
         ("vllm", "0.32.9", "0.4.0", "vLLM 0.33 to 0.36, not 0.32.9, so every update will be a full reload"),
         ("vllm", "0.37.0", "0.4.0", "will try deltas"),
         ("vllm", "0.1.dev7+gabc", "0.4.0", "will try deltas"),
+        ("sglang", "0.5.24.dev900+gabc", "0.4.0", "will try deltas"),
         ("vllm", "0.34.0", "0.2.0", "made for vLLM 0.35"),
         ("vllm", "0.36.0", "", "has no plugin"),
         ("sglang", "0.5.23", "0.4.0", "SGLang 1.0.1 or later, not 0.5.23"),
