@@ -85,7 +85,7 @@ class Procedure:
             self.begin(f"Stopping {self.report.engine}")
 
     async def _observe(self, host: Host) -> Observation:
-        self.begin(f"Recording tensors and logprobs of version {self.cluster.version}")
+        self.begin("Recording tensors and logprobs")
         observation = await host.observe()
         _require_no_repair(host)
         return observation

@@ -27,6 +27,8 @@ HOST: Final = "127.0.0.1"
 _MODEL: Final = "serve starts the engine on the stream's current version; to save a download, give --base before '--'"
 _ADDRESS: Final = "the engine listens on loopback, and clients use --gateway-listen; --engine-port sets its own port"
 _HTTP: Final = "the gateway needs the engine's plain HTTP API; for TLS, give --tls-cert before '--'"
+OWN_REMEDIES: Final = (_MODEL, _ADDRESS, _HTTP)
+"""They name options that only `serve` has."""
 _CONFLICTS: Final = {
     **dict.fromkeys(("model", "model-path", "model-tag", "model-weights", "delete-ckpt-after-loading"), _MODEL),
     **dict.fromkeys(("host", "port", "uds"), _ADDRESS),

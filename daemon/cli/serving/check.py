@@ -52,9 +52,16 @@ def check(
     from ...check import main
     from ...check.redaction import Redaction
     from ...serve.base import parse as parse_model
-    from ...serve.engine_command import EngineCommand
+    from ...serve.engine_command import OWN_REMEDIES, EngineCommand
 
-    command = EngineCommand.of(engine, engine_env, arguments, name="check", adapters=False)
+    if model.startswith("-"):
+        raise click.UsageError("Missing argument 'MODEL'. It goes before '--'.")
+    try:
+        command = EngineCommand.of(engine, engine_env, arguments, name="check", adapters=False)
+    except BadInputError as error:
+        if error.remedy in OWN_REMEDIES:
+            error.remedy = "check gives the engine its MODEL and a plain HTTP address itself"
+        raise
     if command.placement.count > 1:
         remedy = "leave out --nnodes, and check a model of the same family and precision that fits on one"
         raise BadInputError("check runs the engine on one node", remedy=remedy)
