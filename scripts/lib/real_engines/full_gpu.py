@@ -29,7 +29,7 @@ class _Device:
     def __init__(self) -> None:
         self.free_bytes, self.fraction = CACHE_BYTES + FREE_BYTES, 1.0
         self.loans = self.refusals = 0
-        self.ensure_context = self.set_access = self.free_reserved = lambda *_: None
+        self.ensure_context = self.set_access = self.free_reserved = self.uint8_tensor = lambda *_: None
         self.granularity = lambda _: mmap.PAGESIZE
 
     def reserve(self, size: int) -> int:
