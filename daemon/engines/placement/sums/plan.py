@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from math import prod
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
-from ..tracing import Axis, Indices
+if TYPE_CHECKING:  # `patchswarm compile` imports this module, and needs no torch
+    import torch
+
+    from ..tracing import Axis, Indices
 
 Sums = NDArray[np.uint64]
 
@@ -71,5 +73,7 @@ class Plans:
 
 def by_target(axes: Sequence[Axis], scale: int = 1) -> tuple[Axis, ...]:
     """Return at least one axis, in the order of the target's memory, with the target strides multiplied by `scale`."""
+    from ..tracing import Axis
+
     ordered = sorted(axes, key=lambda axis: -axis.target_stride) or [Axis(1, 1, 1)]
     return tuple(axis._replace(target_stride=axis.target_stride * scale) for axis in ordered)
