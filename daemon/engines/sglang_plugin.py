@@ -79,7 +79,7 @@ def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) 
 def _handle(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:
     with _contained():  # SGLang then rejects the action, as it does without the plugin
         request, *_ = (*args, *kwargs.values())
-        if request.action == METHOD:
+        if request.action == METHOD and hasattr(request, "names"):  # an old build from source lacks them
             return _run(manager, request)
         if request.action == "reset_tensors":
             _forget(manager)

@@ -19,9 +19,7 @@ from ..release_range import ReleaseRange, numbers
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
 DIRECT: Final = "_ckpt_param_names"
 """From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
-_NEED_THEIR_HOOK: Final = tuple(
-    f"vllm.models.{name}." for name in ("deepseek_v4.amd", "deepseek_v4.common", "dots3_note")
-)
+_NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """0.33 reloads these wrongly. The other models' hooks leave the weights alone, or their loaders call them."""
 
 
@@ -52,7 +50,8 @@ def hook_problem(model: Any) -> str:
 
 def model_refusal(model: Any) -> str:
     """Return why this release cannot update a model, or ""."""
-    if type(model).__module__.startswith(_NEED_THEIR_HOOK) and (problem := hook_problem(model)):
+    packages = (type(each).__module__ for each in (model, getattr(model, "language_model", None)))
+    if any(each.startswith(_NEED_THEIR_HOOK) for each in packages) and (problem := hook_problem(model)):
         return problem
     try:
         for module in model.modules():

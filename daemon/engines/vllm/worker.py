@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -133,6 +134,9 @@ def _find_drafts(worker: Any) -> list[Draft]:
     if model is None or speculative is None or speculative.draft_model_config is None:
         return []
     if getattr(speculative, "prefill_context_kv_only", False):  # vLLM has freed the draft's weights
+        return []
+    if problem := releases.hook_problem(model):
+        logging.getLogger(__name__).warning("patchswarm: the draft model keeps its weights: %s", problem)
         return []
     from vllm.model_executor.layers.quantization.online import lm_head
 
