@@ -23,7 +23,7 @@ _WORK_DIR: Final = "/var/tmp"  # noqa: S108 -- it gets a private folder, and /tm
     params=[copy.copy(each) for each in serve.params if each.name in {"engine", "engine_env", "start_timeout_s"}],
 )
 @click.argument("model", type=click.Path(readable=False))
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[-- ENGINE_ARGUMENTS]...")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ENGINE_ARGUMENTS]...")
 @click.option(
     "--work-dir",
     metavar="DIR",

@@ -33,7 +33,7 @@ class Model(torch.nn.Module):
         self.reload(MappedCheckpoint(given.model))
         self.last_request = torch.zeros(4)
         if given.fault == "noise":
-            self.workspace = torch.rand(8)
+            self.uninitialised = torch.rand(8)
         if given.fault == "derived":  # not even a reload makes it again
             self.matrix.doubled = 2 * self.matrix.weight
 

@@ -74,7 +74,7 @@ LIVE = {
     "leave": "--yes",
 }
 """Commands that run against real daemons, in this order."""
-LONG_RUNNING = {"compile", "route", "serve"}
+LONG_RUNNING = {"check", "compile", "route", "serve"}
 SILENT = {"daemon", "gateway"}
 """They print nothing: they log, in JSON."""
 
