@@ -101,6 +101,8 @@ def test_a_hook_that_vllm_does_not_repeat_rules_out_deltas_and_only_wrong_reload
     members = {"__module__": f"vllm.models.{package}.model", "process_weights_after_loading": Mock(), "modules": list}
     model = type("Model", (), members)()
     assert (bool(releases.hook_problem(model)), bool(releases.model_refusal(model))) == (is_old, is_old and refused)
+    with_vision = SimpleNamespace(language_model=model, process_weights_after_loading=Mock(), modules=list)
+    assert bool(releases.model_refusal(with_vision)) == (is_old and refused)
 
 
 def test_the_check_of_a_wheel_follows_imports_and_bases_and_finds_what_is_missing(tmp_path):
