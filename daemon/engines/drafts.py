@@ -18,7 +18,18 @@ import torch
 
 from .checkpoint import MappedCheckpoint
 from .placement.tracing import model_tensors, storage_id, trace
-from .plugin_protocol import Command, Commit, Continue, Describe, Holdings, Inspect, Loaded, Reload, Reply
+from .plugin_protocol import (
+    Command,
+    Commit,
+    Continue,
+    Describe,
+    Holdings,
+    Inspect,
+    Loaded,
+    Reload,
+    Reply,
+    decisive_failure,
+)
 from .slices import SLICE_S, Job
 from .tensor_names import model_folder
 from .worker import Worker, failure
@@ -147,6 +158,7 @@ def _own_tensors(
 
 def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
     every = [target, *drafts]
+    failed = decisive_failure(every) or 0
     buckets = [  # a draft may shard the target's tensors in another way
         msgspec.structs.replace(bucket, names=f"{bucket.names}.{number}")
         for number, each in enumerate(drafts)
@@ -154,7 +166,8 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
     ]
     return msgspec.structs.replace(
         target,
-        error=target.error or next((f"draft model: {each.error}" for each in drafts if each.error), ""),
+        error=f"draft model: {every[failed].error}" if failed else target.error,
+        error_kind=every[failed].error_kind,
         manifest=target.manifest if all(each.manifest == target.manifest for each in drafts) else "",
         pending=any(each.pending for each in every),
         check=any(each.check for each in every),

@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from enum import StrEnum
 from typing import Final
 
 import msgspec
 
+from .refused_options import FORBIDDEN
+
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
 DIFFERS: Final = "differs from the checkpoint after the delta"
-"""The text in a worker's error when the engine and the version's files disagree. Either may be damaged."""
+"""The text by which gateways and plugins before 0.4 mean `ErrorKind.FILES_DIFFER`."""
+
+
+class ErrorKind(StrEnum):
+    """The failures that a gateway tells apart."""
+
+    UPDATES_FORBIDDEN = "updates_forbidden"
+    """A restart with the same options and release would be refused again."""
+    FILES_DIFFER = "files_differ"
+    """After a delta, the engine and the version's files disagree. Either may be damaged."""
+    OTHER = "other"
 
 
 class Describe(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
@@ -189,6 +203,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """One worker's reply. Failures are replies, because an exception in a worker can stop the engine."""
 
     error: str = ""
+    error_kind: str = ""
+    """An `ErrorKind`, or one that a later release adds. A plugin before 0.4 sends none."""
     manifest: str = ""
     """The version that the worker holds, or "" if unknown."""
     pending: bool = False
@@ -234,3 +250,19 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """This command has calibrated the model, so its holdings may have changed."""
     checksums: dict[str, str] = {}
     """A checksum in hexadecimal of each tensor that the modules hold."""
+
+    @property
+    def failure(self) -> str:
+        """The kind of the error, or "" without one. Only a reply that names no kind is judged by its text."""
+        if self.error_kind or not self.error:
+            return self.error_kind
+        if FORBIDDEN in self.error:
+            return ErrorKind.UPDATES_FORBIDDEN
+        return ErrorKind.FILES_DIFFER if DIFFERS in self.error else ErrorKind.OTHER
+
+
+def decisive_failure(replies: Sequence[Reply]) -> int | None:
+    """Return the index of the failure to act on, or None. A specific one goes first, since it may cause the others."""
+    kinds = [reply.failure for reply in replies]
+    order = ErrorKind.UPDATES_FORBIDDEN, ErrorKind.FILES_DIFFER, *filter(None, kinds)
+    return next((kinds.index(kind) for kind in order if kind in kinds), None)

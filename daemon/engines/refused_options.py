@@ -10,7 +10,7 @@ from typing import Final
 
 _MOVES: Final = "moves experts while the engine runs, so an update could write them to the wrong slots"
 FORBIDDEN: Final = "the engine cannot be updated as it was started"
-"""The text in a worker's error when a restart with the same options and release would be refused again."""
+"""How a worker's error of the kind `UPDATES_FORBIDDEN` begins."""
 _REJECTS: Final = "makes SGLang reject every update"
 REFUSED: Final = {
     # vLLM's loader follows the initial expert map. SGLang's follows the current one for some checkpoint layouts only.

@@ -42,6 +42,7 @@ from .plugin_protocol import (
     CompareSums,
     Continue,
     Describe,
+    ErrorKind,
     Forget,
     Holdings,
     Inspect,
@@ -68,6 +69,10 @@ _UNPREPARED = "the workers have not prepared for relative deltas yet, which take
 class UpdateRefusedError(Exception):
     """The worker cannot carry out a command, for an expected reason."""
 
+    def __init__(self, message: str, kind: ErrorKind = ErrorKind.OTHER) -> None:
+        super().__init__(message)
+        self.kind = kind
+
 
 @dataclass(frozen=True)
 class _Staged:
@@ -93,7 +98,9 @@ class Worker(ABC):
     unsupported = ""
     """Why this engine configuration cannot take deltas, or ""."""
     refusal = ""
-    """Why this engine configuration cannot take any update, or ""."""
+    """Which option keeps this engine from taking any update, or ""."""
+    forbidden = ""
+    """Why this release of the engine cannot update the model as it was started, or ""."""
     asleep = False
     """Whether the engine has released its memory."""
     identity = ""
@@ -236,9 +243,11 @@ class Worker(ABC):
         self._spent = None
         if self.asleep and not isinstance(command, Describe):
             raise UpdateRefusedError("the engine is asleep")
-        if self.refusal and not isinstance(command, Describe):  # a gateway would go on without a silent plugin
-            remedy = "" if self.refusal.startswith(FORBIDDEN) else "; restart it without that option"
-            raise UpdateRefusedError(self.refusal + remedy)
+        if not isinstance(command, Describe):  # a gateway would go on without a silent plugin
+            if self.forbidden:
+                raise UpdateRefusedError(f"{FORBIDDEN}: {self.forbidden}", ErrorKind.UPDATES_FORBIDDEN)
+            if self.refusal:
+                raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
         if not isinstance(command, Describe | Continue):
             self._abandon()
         if self._staging is not None and self._staging[0] != command and _found_wrong(self._staging[1]):
@@ -582,10 +591,11 @@ class Worker(ABC):
 
 def failure(command: Command, error: Exception) -> Reply:
     """Return the reply for a command that raised. A refusal is not logged: the gateway reports what it does instead."""
+    kind = error.kind if isinstance(error, UpdateRefusedError) else ErrorKind.OTHER
     if isinstance(error, UpdateRefusedError | NotRelativeError | DaemonError):
-        return Reply(error=error.args[0][:500])
+        return Reply(error=error.args[0][:500], error_kind=kind.value)
     _log.error("patchswarm: %s failed", type(command).__name__, exc_info=error)
-    return Reply(error=f"{type(error).__name__}: {error}"[:500])
+    return Reply(error=f"{type(error).__name__}: {error}"[:500], error_kind=kind.value)
 
 
 def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:
@@ -617,7 +627,7 @@ def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
 
 def _refuse(mismatches: Iterable[str | None]) -> None:
     if wrong := next(filter(None, mismatches), None):
-        raise UpdateRefusedError(f"tensor {wrong!r} {DIFFERS}")
+        raise UpdateRefusedError(f"tensor {wrong!r} {DIFFERS}", ErrorKind.FILES_DIFFER)
 
 
 def _fetch(command: Stage) -> Delta:

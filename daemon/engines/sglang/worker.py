@@ -17,7 +17,7 @@ import torch
 from ..drafts import Draft, Drafts
 from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
-from ..refused_options import FORBIDDEN, refusal
+from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
 from .reload import SglangRepacker, reading_only
 from .watchdog import extended
@@ -50,7 +50,7 @@ class SglangWorker(Worker):
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
         if rejection := self._updater.load_rejection("an update"):  # it holds for full reloads too
-            self.refusal = f"{FORBIDDEN}: {rejection.rstrip('.')}"
+            self.forbidden = rejection.rstrip(".")
             if draft:
                 _log.warning("patchswarm: a version with weights for the draft model will be refused: %s", rejection)
 

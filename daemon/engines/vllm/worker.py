@@ -16,7 +16,7 @@ from ..checkpoint import MappedCheckpoint
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
-from ..refused_options import FORBIDDEN, refusal
+from ..refused_options import refusal
 from ..worker import Worker
 from . import releases
 from .kv_cache import addresses_of, borrowed
@@ -41,7 +41,7 @@ class VllmWorker(Worker):
             self.identity = f"vllm {vllm.__version__} {device} {releases.settings(config, origin)}"
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
         if problem := releases.model_refusal(self.model):
-            self.refusal = f"{FORBIDDEN}: {problem}"
+            self.forbidden = problem
         elif problem := releases.hook_problem(self.model):
             raise NotImplementedError(problem)  # the gateway then does without the plugin
 

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
-from ...engines.plugin_protocol import Command, Describe, Reply
+from ...engines.plugin_protocol import Command, Describe, ErrorKind, Reply, decisive_failure
 from ...engines.refused_options import refusal
 from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
@@ -73,6 +73,14 @@ class EngineRefusedError(EngineError):
 
 class EngineAnswerError(EngineError):
     """The engine sent an invalid response or reported the wrong weights."""
+
+
+class FilesDifferError(EngineAnswerError):
+    """After a delta, the engine and the version's files disagree. Either may be damaged."""
+
+
+class UpdatesForbiddenError(EngineAnswerError):
+    """The engine takes no update, and would take none after a restart with the same options."""
 
 
 class EngineAsleepError(EngineError):
@@ -261,10 +269,12 @@ def checked_replies(results: object) -> list[Reply]:
         raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
     if not replies:
         raise EngineAnswerError("no worker replied")
-    for rank, reply in enumerate(replies):
-        if reply.error:
-            raise EngineAnswerError(f"rank {rank}: {reply.error}")
-    return replies
+    if (rank := decisive_failure(replies)) is None:
+        return replies
+    if replies[rank].failure == ErrorKind.UPDATES_FORBIDDEN:
+        raise UpdatesForbiddenError(replies[rank].error)
+    error = FilesDifferError if replies[rank].failure == ErrorKind.FILES_DIFFER else EngineAnswerError
+    raise error(f"rank {rank}: {replies[rank].error}")
 
 
 class HttpEngine:

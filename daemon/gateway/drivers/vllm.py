@@ -89,14 +89,9 @@ class VllmEngine(PluginEngine):
     async def load(self, load: Load, *, full: bool) -> None:
         """`reload_weights` in every worker, then the label; or an adapter under its name, in place."""
         if load.adapter:
-            body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": load.before is not None or full}
-            try:
-                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
-            except EngineRefusedError as error:
-                if error.status != 400 or body["load_inplace"] or "already been loaded" not in str(error):
-                    raise
-                body["load_inplace"] = True  # a gateway before this one had loaded it
-                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
+            replaces = full or load.before is not None or await self.adapter_path(load.adapter) is not None
+            body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": replaces}
+            await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
             return
         if self._has_plugin is None:  # a connection has failed, and a reload must not pass the plugin's checks by
             await self.probe_plugin()
