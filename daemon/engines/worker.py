@@ -250,8 +250,10 @@ class Worker(ABC):
                 raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
         if not isinstance(command, Describe | Continue):
             self._abandon()
-        if self._staging is not None and self._staging[0] != command and _found_wrong(self._staging[1]):
+        if (staging := self._staging) and staging[0] != command and _found_wrong(staging[1]):
             self.forget()  # the gateway may not have heard of it, if another rank has failed meanwhile
+            if isinstance(command, Describe):  # a poll may come before the `Stage` that reports the mismatch
+                self._staging = staging
         match command:
             case Describe(checksums=True) if not self.asleep:
                 found = fingerprints(self.model, self.kv_addresses)
@@ -469,7 +471,8 @@ class Worker(ABC):
     def _stage(self, command: Stage) -> Reply:
         if self.unsupported:
             raise UpdateRefusedError(self.unsupported)
-        if self._map is None or self._check is None or self._manifest != command.start_manifest:
+        is_repeated = self._staging is not None and self._staging[0] == command
+        if self._map is None or self._check is None or not (is_repeated or self._manifest == command.start_manifest):
             raise UpdateRefusedError(f"the worker does not hold version {command.start}")
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")

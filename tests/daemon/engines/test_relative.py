@@ -299,6 +299,39 @@ async def test_a_flipped_element_at_a_changed_position_stops_the_delta(parallel,
     assert not await parallel.loader.holds(applied(0).manifest)
 
 
+def poll_before_each_command(rig):
+    """Return the list that gains the workers' manifests at each poll."""
+    seen, call_plugin = [], rig.call_plugin
+
+    async def call(command):
+        for each in rig.workers:
+            each._thread.submit(int).result()  # so the poll is the first to meet what staging has found
+        seen.append({reply.manifest for reply in await call_plugin(Describe())})
+        return await call_plugin(command)
+
+    rig.call_plugin = call
+    return seen
+
+
+async def test_polls_between_all_slices_leave_an_update_as_it_is(rig, monkeypatch):
+    monkeypatch.setattr(worker, "SLICE_S", 0.001)
+    seen, versions = poll_before_each_command(rig), drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    await rig.step()
+    assert await rig.verify() == []
+    assert [each for each, _ in itertools.groupby(seen)] == [{""}, {applied(0).manifest}, {applied(1).manifest}]
+
+
+async def test_a_poll_does_not_hide_the_mismatch_that_staging_has_found(rig):
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    rig.workers[1]._relative.kept.parameters["kept copy as torch.float32"].neg_()
+    seen = poll_before_each_command(rig)
+    with pytest.raises(loader.WeightsDifferError, match="decay"):
+        await rig.stage()
+    assert "" in seen[-1]
+
+
 @pytest.mark.parametrize(("rank", "module", "named"), FLIPS)
 async def test_verification_finds_a_flipped_element_on_any_rank(parallel, rank, module, named):
     flip(getattr(parallel.workers[rank].model, module).weight, 4)
