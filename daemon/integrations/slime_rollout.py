@@ -1,18 +1,34 @@
 """Continue a slime sample on another host when its host is preempted.
 
-slime's default rollout expects an abort only after its own call. It would train on any other aborted sample.
+Without this, the router repeats the whole request, and the tokens so far are lost.
 """
 
 from __future__ import annotations
 
 import copy
 import importlib
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, Final
 
 from ..errors import DaemonError
 
 _EMPTY_ABORTS: Final = 60
 """As many attempts as slime makes after errors."""
+_CONTINUES: Final = ContextVar("continues", default=False)
+
+
+@dataclass(frozen=True)
+class _AskingPost:
+    """Replaces slime's `post`, because its `generate` takes no headers. Only samples that are continued here ask."""
+
+    post: Callable[..., Awaitable[Any]]
+
+    async def __call__(self, *args: Any, **options: Any) -> Any:
+        if _CONTINUES.get():
+            options["headers"] = {**(options.get("headers") or {}), "X-Patchswarm-Partial": "true"}
+        return await self.post(*args, **options)
 
 
 async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
@@ -21,13 +37,19 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     It returns an aborted sample only if slime has aborted the rollout. Raises DaemonError if hosts keep aborting a
     sample without adding a token.
     """
-    rollout = importlib.import_module("slime.rollout.sglang_rollout")
+    rollout: Any = importlib.import_module("slime.rollout.sglang_rollout")
+    if hasattr(rollout, "post") and not isinstance(rollout.post, _AskingPost):
+        rollout.post = _AskingPost(rollout.post)
     # With images, slime sends only the prompt, so such a sample must begin again.
     initial = copy.deepcopy(vars(sample)) if (sample.multimodal_inputs or {}).get("images") else None
     empty = 0
     while empty < _EMPTY_ABORTS:
         length = sample.response_length
-        sample = await rollout.generate(args, sample, dict(sampling_params))  # it subtracts from max_new_tokens
+        asking = _CONTINUES.set(initial is None)
+        try:
+            sample = await rollout.generate(args, sample, dict(sampling_params))  # it subtracts from max_new_tokens
+        finally:
+            _CONTINUES.reset(asking)
         if sample.status != sample.Status.ABORTED or rollout.GenerateState(args).aborted:
             return sample
         empty = 0 if sample.response_length > length else empty + 1

@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Final
 
 from ..errors import BadInputError
-from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, STATUS_HEADER, STREAM_HEADER
+from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, PARTIAL_HEADER, STATUS_HEADER, STREAM_HEADER
 from ..gateway.errors import RAN_HEADER
 from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
 from ..gateway.proxy.pause_state import PAUSE_HEADER
@@ -310,6 +310,8 @@ frontend {FRONTEND}
     http-request del-header {_ATTEMPT_HEADER}
     http-request set-header {_REQUEST_HEADER} %[uuid]
     http-request set-header {TAG_HEADER} %[var(proc.tag)]
+    # A gateway of 0.3.0 would return a partial result to a client that has not asked for one.
+    http-request set-header {PARTIAL_HEADER} false unless {{ req.hdr({PARTIAL_HEADER}) -m found }}
     # A gateway of another stream or cluster, which may have taken over a server's address, answers 503.
     {rules}
     # A call that gets one attempt and does not wait must also go to a server that is up.

@@ -22,6 +22,7 @@ from ..errors import InvalidRequestError
 from ..response_stamp import Members
 from .proxy import Proxy
 from .request import ProxiedRequest
+from .router_stop import TAG_HEADER
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -51,7 +52,7 @@ class PartialResults:
         self._engine = engine
         self._gate = gate
         self._proxy = proxy
-        self._default = "true" if by_default else "false"
+        self._by_default = by_default
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Proxy a generation request. Raises GatewayError."""
@@ -71,7 +72,8 @@ class PartialResults:
     def _mark(self, exchange: ProxiedRequest) -> None:
         """Note what an abort needs to know of a request. Raises InvalidRequestError for a malformed header."""
         request, admission, sent = exchange.request, exchange.admission, exchange.sent
-        choice = request.headers.get(PARTIAL_HEADER, self._default).lower()
+        is_default = self._by_default and TAG_HEADER not in request.headers  # a router repeats the request instead
+        choice = request.headers.get(PARTIAL_HEADER, str(is_default)).lower()
         if choice not in {"true", "false"}:
             raise InvalidRequestError(f"{PARTIAL_HEADER} is {choice[:40]!r}", remedy="send true or false")
         path = request.path.rstrip("/")
