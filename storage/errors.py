@@ -75,6 +75,10 @@ class LeaseGoneError(StorageError):
     """The lease ran out or was voided; its slot is retired."""
 
 
+class LeaseVoidedError(LeaseGoneError):
+    """The lease was voided, so what was read under it may be wrong."""
+
+
 class NoSpaceError(StorageError):
     """The file system has no room for what is about to be written."""
 

@@ -48,7 +48,6 @@ _STORAGE: Final[tuple[tuple[type[storage.StorageError], type[LocalError], str | 
     (storage.SlotGoneError, UnknownVersionError, None),
     (storage.SlotsBusyError, UnavailableError, _SAID),
     (storage.UnknownLeaseError, UnknownLeaseError, _SAID),
-    (storage.LeaseGoneError, LeaseGoneError, _SAID),
     (storage.LoadInFullError, LoadInFullError, _SAID),
     (storage.NoSpaceError, StorageFailedError, _SAID),
     (storage.StorageError, StorageFailedError, None),
@@ -72,6 +71,8 @@ def as_local(error: Exception) -> LocalError | None:
     """The problem that `error` stands for, or None for one that nobody foresaw: a bug, to be logged as such."""
     if isinstance(error, LocalError) and not isinstance(error, InProcessError):
         return error
+    if isinstance(error, storage.LeaseGoneError):
+        return LeaseGoneError(str(error), remedy=_SAID, voided=isinstance(error, storage.LeaseVoidedError))
     if isinstance(error, storage.StorageError):
         problem, remedy = next((problem, remedy) for kind, problem, remedy in _STORAGE if isinstance(error, kind))
         return problem(str(error), remedy=remedy)

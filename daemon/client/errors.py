@@ -210,6 +210,11 @@ class LeaseGoneError(LocalError):
     remedy = "take a new one and load again"
     exit = Exit.CONFLICT
 
+    @property
+    def voided(self) -> bool:
+        """Whether the daemon has withdrawn the files. Otherwise the lease has only run out."""
+        return bool(self.context.get("voided", "was voided" in self.detail))  # daemons up to 0.3.0 have only the text
+
 
 class NotPublisherError(LocalError):
     """The node may not publish in this stream."""

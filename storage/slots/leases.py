@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import Final
 
 from ..catalog.database import Catalog, LeaseRow
-from ..errors import LeaseGoneError, StorageError, UnknownLeaseError
+from ..errors import LeaseGoneError, LeaseVoidedError, StorageError, UnknownLeaseError
 
 _REMEMBER_S: Final = 24 * 3600.0
 """How long an ended lease is answered with "gone" rather than "unknown"."""
@@ -216,5 +216,5 @@ class LeaseBook:
 
 
 def _gone(held: Held) -> LeaseGoneError:
-    why = "was voided" if held.state is LeaseState.VOIDED else "expired"
-    return LeaseGoneError(f"lease {held.id} on version {held.version} {why}: take a new one and load again")
+    kind, why = (LeaseVoidedError, "was voided") if held.state is LeaseState.VOIDED else (LeaseGoneError, "expired")
+    return kind(f"lease {held.id} on version {held.version} {why}: take a new one and load again")

@@ -15,6 +15,7 @@ from patchswarm.storage.errors import (
     BaseDiffersError,
     HomeError,
     LeaseGoneError,
+    LeaseVoidedError,
     NoSpaceError,
     NotNewerError,
     SlotDamagedError,
@@ -411,7 +412,7 @@ def test_a_version_is_withdrawn_though_the_catalog_cannot_be_written(stream, mon
     monkeypatch.setattr(stream.slots._book._catalog, "put_lease", full)
     stream.slots.withdraw(slot)
     assert stream.slots.current() is None
-    with pytest.raises(LeaseGoneError, match="voided"):
+    with pytest.raises(LeaseVoidedError, match="was voided"):
         stream.slots.leases.renew(lease.id, 60, 0)
 
 
@@ -432,7 +433,7 @@ def test_a_withdrawn_version_is_not_served_until_proven(stream):
     assert stream.slots.current() is None
     with pytest.raises(SlotGoneError):
         stream.slots.leases.take(None, 60, 0)
-    with pytest.raises(LeaseGoneError, match="voided"):
+    with pytest.raises(LeaseVoidedError, match="was voided"):
         stream.slots.leases.release(lease.id)
     assert stream.slots.verifier.mark_proven(stream.slots.slots()[0]).proven
     assert stream.slots.current() is not None
