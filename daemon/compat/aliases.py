@@ -294,9 +294,10 @@ ALIASES: Final = {
     "daemon.local.gateway.loose": _to("daemon.gateway.response_stamp"),
     "daemon.local.gateway.mover": _to(
         "daemon.gateway.update.updater",
-        "daemon.gateway.update.attempts",
+        "daemon.gateway.core.state",
         "daemon.gateway.update.pause",
         "daemon.gateway.update.switch",
+        "daemon.compat.gateway",
         Mover="Updater",
         MoveReport="UpdateReport",
     ),
@@ -304,7 +305,7 @@ ALIASES: Final = {
     "daemon.local.gateway.run": _to("daemon.gateway.main"),
     "daemon.local.gateway.server": _to("daemon.gateway.server"),
     "daemon.local.gateway.stamp": _to("daemon.gateway.response_stamp"),
-    "daemon.local.gateway.states": _to("daemon.gateway.update.state_machine"),
+    "daemon.local.gateway.states": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.local.gateway.status": _to("daemon.gateway.status"),
     "daemon.local.governing": _to(
         "daemon.api.routes.admin", Governing="AdminBackend", GoverningEndpoints="AdminEndpoints"
@@ -586,13 +587,14 @@ ALIASES: Final = {
     "daemon.gateway.proxy": _to("daemon.gateway.proxy.proxy", "daemon.compat.gateway"),
     "daemon.gateway.request": _to("daemon.gateway.proxy.request"),
     "daemon.gateway.request_body": _to("daemon.gateway.proxy.request_body"),
-    "daemon.gateway.state_machine": _to("daemon.gateway.update.state_machine"),
+    "daemon.gateway.state_machine": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.gateway.update_calls": _to("daemon.gateway.proxy.update_calls"),
     "daemon.gateway.updater": _to(
         "daemon.gateway.update.updater",
-        "daemon.gateway.update.attempts",
+        "daemon.gateway.core.state",
         "daemon.gateway.update.pause",
         "daemon.gateway.update.switch",
+        "daemon.compat.gateway",
     ),
     "daemon.group_access": _to("daemon.node.group_access"),
     "daemon.home": _to("daemon.config.home"),

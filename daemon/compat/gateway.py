@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
+import msgspec
+
+from ..client.schemas import VersionInfo
+from ..gateway.admission import AdmissionGate
+from ..gateway.core.events import Cached, Confirmed, Diagnosed, Followed
+from ..gateway.core.state import Fault
+from ..gateway.core.transitions import Event, State, after
 from ..gateway.drivers.routes import GENERATION
 from ..gateway.update.follower import Follower
+from ..gateway.update.updater import Updater
 from ..gateway.version_policy import Applied
 
 VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
@@ -32,3 +41,96 @@ class FollowerMembers(Follower):
     def withdrew(self, applied: Applied) -> bool:
         """Return whether the daemon's version is older than the engine's."""
         return not self.failure and self.status is not None and (self.current is None or self.current < applied.order)
+
+
+class Machine:
+    """Holds one state of an update."""
+
+    def __init__(self) -> None:
+        self.state = State.IDLE
+
+    def take(self, event: Event) -> State:
+        """Go to the next state. Raises AssertionError for an event that cannot happen in this one."""
+        self.state = after(self.state, event)
+        return self.state
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateReport:
+    """The released fields of `MoveInfo`, as a dataclass."""
+
+    stream: str
+    version: int
+    loads: int
+    held_s: float
+    drained_s: float
+    paused_s: float
+    method: str = "full"
+    reason: str = ""
+    prepared_s: float = 0.0
+
+
+class GateMembers(AdmissionGate):
+    """Released members of `AdmissionGate`."""
+
+    def apply(self, stream: str, applied: Applied) -> None:
+        """Label a stream with weights that the engine has confirmed."""
+        if stream not in self.state.streams:
+            self.dispatch(Followed(stream))
+        self.dispatch(Confirmed(stream, applied, self.state.streams[stream].path))
+
+    def forget(self, *streams: str) -> None:
+        """Withdraw these streams' labels."""
+        for stream in filter(self.applied, streams):
+            self.dispatch(Confirmed(stream, None))
+
+    def block(self, why: str) -> None:
+        """Refuse all requests with this reason, until called with ""."""
+        self.dispatch(Diagnosed(Fault.BLOCKED, why), quiet=True)
+
+    @property
+    def unsalted(self) -> bool:
+        """Whether the engine may have cached a prefix without a version key since the last flush."""
+        return bool(self.state.unsalted)
+
+    @unsalted.setter
+    def unsalted(self, value: bool) -> None:
+        self.dispatch(Cached(["", *self.state.streams] if value else None))
+
+
+class UpdaterMembers(Updater):
+    """Released members of `Updater`."""
+
+    @property
+    def engine_failure(self) -> str:
+        """Why the engine is not available, or ""."""
+        return self.state.unavailable
+
+    @property
+    def failure(self) -> str:
+        """Why the last update failed, until one succeeds."""
+        return next((each.failure.why for each in self.state.streams.values() if each.failure), "")
+
+    @property
+    def target(self) -> VersionInfo | None:
+        """The version of the running attempt, or of the last one if that failed."""
+        return self.state.foremost.target
+
+    @property
+    def moves(self) -> list[UpdateReport]:
+        """The last updates, newest last."""
+        return [msgspec.convert(each, UpdateReport, from_attributes=True) for each in self.switch.reports]
+
+    @property
+    def machine(self) -> Machine:
+        """A view of the update's state."""
+        return _StateView(self)
+
+
+class _StateView(Machine):
+    def __init__(self, updater: Updater) -> None:
+        self._updater = updater
+
+    @property
+    def state(self) -> State:  # type: ignore[override]
+        return self._updater.state.foremost.phase

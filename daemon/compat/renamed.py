@@ -270,6 +270,9 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.engines.placement.parameter_patcher": {
         "WeightMap": _Old(extras="daemon.compat.weight_map.WeightMapMembers everything"),
     },
+    "daemon.gateway.admission": {
+        "AdmissionGate": _Old(extras="daemon.compat.gateway.GateMembers apply forget block unsalted"),
+    },
     "daemon.gateway.drivers.openai": {
         "OpenAiEngine": _Old(extras="daemon.compat.gateway.DriverMembers blocked_routes"),
     },
@@ -284,9 +287,8 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     },
     "daemon.gateway.update.updater": {
         "Updater": _Old(
-            members="wake=serving.wake followers=serving.followers engine_failure=serving.engine_failure "
-            "refusal=attempts.refusal failure=attempts.failure target=attempts.target look=monitor.look "
-            "mistrust=monitor.mistrust verify=verifier.verify moves=switch.reports machine=context.machine",
+            members="look=monitor.look mistrust=monitor.mistrust verify=verifier.verify",
+            extras="daemon.compat.gateway.UpdaterMembers engine_failure failure target moves machine",
         ),
     },
     "daemon.mirror.parts": {

@@ -1,7 +1,8 @@
 """Admit requests to the engine and record the version that each one started with.
 
 An update first drains the requests that conflict with it, while others still enter. It then closes the gate, and the
-served version changes before the gate reopens. Everything runs on one event loop.
+served version changes before the gate reopens. Several streams can drain at a time. The gate also carries out the
+effects of the events in `core`. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -9,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import structlog
 
 from .constraint import Constraint
+from .core.events import Confirmed, Cut, Diagnosed, Draining, Event, Log, handle
+from .core.state import Fault, GatewayState
 from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, UpdatePendingError
 from .version_policy import Applied, Order
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+_log: Final = structlog.get_logger(__name__)
 
 PARTIAL_S: Final = 2.5
 """How long the engine gets to end a preempted request. It must fit between a grace period and the platform's kill."""
@@ -68,8 +72,8 @@ class Update:
     drain: Drain
     drain_s: float
     began_s: float = field(default_factory=time.monotonic)
-    draining: bool = True
-    closed_s: float = 0.0
+    closed_s: float | None = None
+    """When the drain ended."""
     load_s: float = math.inf
     """The load's time limit."""
 
@@ -85,34 +89,49 @@ class Update:
 
 
 class AdmissionGate:
-    """Tracks running requests and served versions. Only the updater changes the versions."""
+    """Tracks the running and waiting requests. `state` says what they may get, and `dispatch` changes it."""
 
     def __init__(self) -> None:
-        self._applied: dict[str, Applied] = {}
+        self.state = GatewayState()
+        self.updates: dict[str, Update] = {}
+        self.stopping = False
         self._inside: set[Admission] = set()
         self._waiting: list[tuple[str, Constraint]] = []
         self._labels: dict[tuple[str, int], str] = {}
         self._holds = 0
-        self._blocked = ""
         self._changed = asyncio.Event()
-        self.update: Update | None = None
-        self.stopping = False
-        self.restarting = False
-        """Whether the gate is blocked for a start of the engine, for which requests may wait. Opening it ends that."""
-        self.unsalted = False
-        """Whether the engine may have cached a prefix without a version key since the last flush."""
         self.wanted = asyncio.Event()
         """Set when a request begins to wait for other weights than are applied."""
         self.preempting = asyncio.Event()
         """Set when a request is preempted, and has to be aborted in the engine."""
+        self.poll_due = asyncio.Event()
+
+    def dispatch(self, event: Event, *, quiet: bool = False) -> None:
+        """Apply an event to the state, and carry out its effects before any other task runs."""
+        for effect in handle(self.state, event, time.monotonic()):
+            match effect:
+                case Cut(why, stream):
+                    those = [each for each in self._inside if stream in {None, each.stream}]
+                    self.cut(those, EngineUnavailableError(why))
+                case Log(level, message, fields) if not quiet:
+                    getattr(_log, level)(message, **fields)
+                case "poll":
+                    self.poll_due.set()
+                case "wake":
+                    self.changed()
+        if isinstance(event, Confirmed) and event.applied:
+            self._labels.pop(key := (event.stream, event.applied.version), None)
+            self._labels[key] = event.applied.label
+            if len(self._labels) > _LABELS:
+                del self._labels[next(iter(self._labels))]
 
     def applied(self, stream: str) -> Applied | None:
         """The weights of a stream that the engine has confirmed."""
-        return self._applied.get(stream)
+        return found.applied if (found := self.state.streams.get(stream)) else None
 
     def all_applied(self) -> list[Applied]:
         """Every stream's weights in the engine, in a fixed order."""
-        return [self._applied[stream] for stream in sorted(self._applied)]
+        return [applied for stream in sorted(self.state.streams) if (applied := self.applied(stream))]
 
     def label(self, stream: str, version: int) -> str:
         """Return the label of a version that the engine has served recently, or ""."""
@@ -131,15 +150,22 @@ class AdmissionGate:
     @property
     def blocked(self) -> str:
         """Why nobody is let in, or ""."""
-        return self._blocked
+        return self.state.blocked
 
     @property
-    def delay(self) -> str:
-        """What the current update is doing, or ""."""
-        if (update := self.update) is None:
-            return ""
+    def restarting(self) -> bool:
+        """Whether the gate is blocked for a start of the engine, for which requests may wait."""
+        return Fault.DOWN in self.state.faults
+
+    @property
+    def loading(self) -> Update | None:
+        """The update that has closed the gate."""
+        return next((each for each in self.updates.values() if each.closed_s is not None), None)
+
+    def delay(self, update: Update) -> str:
+        """Say what an update is doing."""
         what = f"the update of {update.stream} to version {update.order[1]}"
-        if not update.draining:
+        if update.closed_s is not None:
             return f"{what} is being loaded"
         left_s = max(0.0, update.began_s + update.drain_s - time.monotonic())
         return f"{what} waits for {len(self._conflicting(update))} running request(s), for at most {left_s:.0f} s more"
@@ -165,48 +191,52 @@ class AdmissionGate:
         Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown,
         GatewayStoppingError, or UpdatePendingError. `attempts` is how many times a router tries the request.
         """
-        arrived_s = time.monotonic()
+        arrived_s, own_s = time.monotonic(), (constraint.wait_s or 0.0) / attempts
         with self._queued(stream, constraint) as queue:
             while True:
                 if self.stopping:
                     raise GatewayStoppingError("the gateway is stopping")
-                if self._blocked:
-                    left_s = arrived_s + self._blocked_limit_s(constraint, patience, attempts) - time.monotonic()
-                    if left_s <= 0:
-                        raise EngineUnavailableError(self._blocked, remedy="try again" if self.restarting else None)
-                    await self._wait(left_s)
-                    continue
-                if self._holds:
-                    await self._wait(None)
+                known, applied = self.state.streams.get(stream), self.applied(stream)
+                error: Exception = TimeoutError()
+                if blocked := self.blocked:
+                    # Only a start is waited for. Without a version or a time, a request is better off elsewhere.
+                    limit_s = own_s if constraint.is_empty else patience(constraint, None)
+                    limit_s, remedy = (limit_s, "try again") if self.restarting else (0.0, None)
+                    error = EngineUnavailableError(blocked, remedy=remedy)
+                elif self._holds or "trainer" in self.state.holds:
+                    await self.wait()
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
                     continue
-                applied, update = self._applied.get(stream), self.update
-                is_held = False
-                if not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
+                elif not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
                     queue()
                     limit_s = patience(constraint, applied)
-                elif update is None or (update.draining and not update.waits_for(stream, constraint)):
-                    return self._admit(stream, constraint, applied)
-                elif update.breaks(stream, constraint):
+                elif known and known.lost:
+                    limit_s, error = (
+                        own_s,
+                        EngineUnavailableError(f"adapter {known.adapter} is not loaded: {known.lost}"),
+                    )
+                elif (update := self.updates.get(stream)) and update.breaks(stream, constraint):
                     limit_s = patience(constraint, Applied(*update.order, ""))
+                elif update := self.loading or self._awaiting(stream, constraint):
+                    limit_s = _hold_limit_s(update, constraint, attempts, arrived_s)
+                    if time.monotonic() >= arrived_s + limit_s:
+                        raise UpdatePendingError(self.delay(update))
+                    await self.wait(arrived_s + limit_s - time.monotonic())
+                    continue
                 else:
-                    limit_s, is_held = _hold_limit_s(update, constraint, attempts, arrived_s), True
-                left_s = arrived_s + limit_s - time.monotonic()
-                if left_s <= 0:
-                    raise UpdatePendingError(self.delay) if is_held else TimeoutError
-                await self._wait(None if left_s == math.inf else left_s)
+                    return self._admit(stream, constraint, applied)
+                if (left_s := arrived_s + limit_s - time.monotonic()) <= 0:
+                    raise error
+                await self.wait(left_s)
 
-    def _blocked_limit_s(self, constraint: Constraint, patience: Patience, attempts: int) -> float:
-        """Only a start is waited for. A request that names neither a version nor a time is better off elsewhere."""
-        if not self.restarting:
-            return 0.0
-        return (constraint.wait_s or 0.0) / attempts if constraint.is_empty else patience(constraint, None)
+    def _awaiting(self, stream: str, constraint: Constraint) -> Update | None:
+        return next((each for each in self.updates.values() if each.waits_for(stream, constraint)), None)
 
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)
-        is_awaited = self.update is not None and self.update.waits_for(admission.stream, admission.constraint)
-        if is_awaited or ((self._holds or self.stopping or self._blocked) and not self._inside):
+        has_emptied = not self._inside and (self._holds or self.state.holds or self.stopping or self.blocked)
+        if has_emptied or self._awaiting(admission.stream, admission.constraint):
             self.changed()
 
     def stop(self) -> None:
@@ -215,15 +245,16 @@ class AdmissionGate:
         self.changed()
 
     async def until_empty(self, *, updates: bool = False) -> None:
-        """After `stop` or `block`, wait until no request is inside and, with `updates`, no update runs."""
-        while self._inside or (updates and self.update):
-            await self._wait(None)
+        """While no request can enter, wait until no request is inside and, with `updates`, no update runs."""
+        while self._inside or (updates and self.updates):
+            await self.wait()
 
-    async def drain(self, timeout_s: float) -> None:
-        """While the gate is blocked for a restart, wait for the running requests, and then preempt the rest."""
+    async def take_down(self, why: str, timeout_s: float) -> None:
+        """Block the gate for a restart, wait for the running requests, and then preempt the rest."""
+        self.dispatch(Diagnosed(Fault.DOWN, why))
         with suppress(TimeoutError):
             await asyncio.wait_for(self.until_empty(), timeout_s)
-        self.preempt(self.running, EngineUnavailableError(self._blocked or "the engine is restarting"))
+        self.preempt(self.running, EngineUnavailableError(self.blocked))
         with suppress(TimeoutError):
             await asyncio.wait_for(self.until_empty(), PARTIAL_S)
 
@@ -263,51 +294,61 @@ class AdmissionGate:
             if queued:
                 self._waiting.remove(entry)
 
-    async def _wait(self, timeout_s: float | None) -> None:
-        changed = self._changed
-        try:
-            async with asyncio.timeout(timeout_s):
-                await changed.wait()
-        except TimeoutError:
-            pass
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait for the next change, or until the time has passed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
+                await self._changed.wait()
 
     # -- moving ---------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def closed(
-        self, stream: str, order: Order, drain: Drain, *, drain_s: float, cut: GatewayError, load_s: float = math.inf
+        self,
+        stream: str,
+        order: Order,
+        drain: Drain,
+        *,
+        drain_s: float,
+        cut: GatewayError,
+        load_s: float = math.inf,
+        guard: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> AsyncIterator[None]:
-        """Wait for the requests that `drain` selects, then close the gate for an update of `stream` to `order`.
+        """Wait for the requests that `drain` selects, enter `guard`, and close the gate for an update to `order`.
 
-        Requests still running after `drain_s` seconds are preempted with the error `cut`. Raises GatewayStoppingError.
+        A flush needs an idle engine, so all requests are drained if one is due or becomes due. Those still running
+        after `drain_s` seconds are preempted with the error `cut`. Raises GatewayStoppingError.
         """
-        assert self.update is None, "one move at a time"
+        assert stream not in self.updates, "one move of a stream at a time"
         try:
-            update = await self._drain(Update(stream, order, drain, drain_s), cut)
-            if self.unsalted:  # one that entered meanwhile may have made a flush necessary
-                update = await self._drain(Update(stream, order, Drain.ALL, drain_s), cut)
-            update.draining, update.load_s, update.closed_s = False, load_s, time.monotonic()
-            yield
+            while True:
+                drain = Drain.ALL if self.state.needs_flush(stream) else drain
+                update = self.updates[stream] = Update(stream, order, drain, drain_s, load_s=load_s)
+                await self._drain(update, cut)
+                async with guard():
+                    if not self.stopping and (drain is Drain.ALL or not self.state.needs_flush(stream)):
+                        update.closed_s = time.monotonic()
+                        yield
+                        return
         finally:
-            self.update = None
+            del self.updates[stream]
             self.changed()
-
-    def must_drain(self, stream: str, order: Order, drain: Drain) -> bool:
-        """Return whether such an update would wait for a running request."""
-        return bool(self._conflicting(Update(stream, order, drain, 0.0)))
 
     def _conflicting(self, update: Update) -> list[Admission]:
         return [each for each in self._inside if update.waits_for(each.stream, each.constraint)]
 
-    async def _drain(self, update: Update, cut: GatewayError) -> Update:
-        self.update = update
-        while not self.stopping:
-            if not (inside := self._conflicting(update)):
-                return update
-            left_s = update.began_s + update.drain_s - time.monotonic()
-            if left_s <= 0:
-                self.preempt(inside, cut)
-            await self._wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
+    async def _drain(self, update: Update, cut: GatewayError) -> None:
+        try:
+            while not self.stopping:
+                if not (inside := self._conflicting(update)):
+                    return
+                self.dispatch(Draining(update.stream, waits=not all(each.cut for each in inside)))
+                left_s = update.began_s + update.drain_s - time.monotonic()
+                if left_s <= 0:
+                    self.preempt(inside, cut)
+                await self.wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
+        finally:
+            self.dispatch(Draining(update.stream, waits=False))
         raise GatewayStoppingError("the gateway is stopping")
 
     def preempt(self, those: Iterable[Admission], why: GatewayError) -> None:
@@ -335,34 +376,13 @@ class AdmissionGate:
                 each.cut = why
                 each.task.cancel()
 
-    def apply(self, stream: str, applied: Applied) -> None:
-        """The engine has confirmed these weights."""
-        self._applied[stream] = applied
-        self._labels.pop((stream, applied.version), None)
-        self._labels[stream, applied.version] = applied.label
-        if len(self._labels) > _LABELS:
-            del self._labels[next(iter(self._labels))]
-        self.changed()
-
-    def forget(self, *streams: str) -> None:
-        """What the engine holds of these streams is not known any more."""
-        for stream in streams:
-            self._applied.pop(stream, None)
-        self.changed()
-
-    def block(self, why: str) -> None:
-        """Refuse all requests with this reason, until called with ""."""
-        self._blocked = why
-        self.restarting &= bool(why)
-        self.changed()
-
 
 def _hold_limit_s(update: Update, constraint: Constraint, attempts: int, arrived_s: float) -> float:
     """Return how long an update may hold a request that both versions satisfy.
 
     A router's attempts together outlast the drain or the load, because every other gateway may be in one too.
     """
-    if not update.draining:
+    if update.closed_s is not None:
         share_s = update.load_s / (attempts - 1) if attempts > 1 else math.inf
         return max(0.0, update.closed_s - arrived_s) + share_s
     if constraint.wait_s is not None:

@@ -30,7 +30,7 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
         if each.applied is not None and not blocked:
             method = methods.get((each.stream, each.applied.version), "")
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
-            if not method and status.state != "idle":  # loaded, but the engine has not resumed yet
+            if not method and each.state == "resuming":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
     # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
     problem = "; ".join(filter(None, [*status.faults, status.note]))[:1000] if status.faults else ""

@@ -24,6 +24,7 @@ from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from .access import ID_HEADER, Access
 from .admission import PARTIAL_S, AdmissionGate
+from .core.state import RUNNING
 from .drivers.base import Engine, EngineError
 from .drivers.limits import STALL_S
 from .drivers.openai import OpenAiEngine
@@ -52,7 +53,7 @@ from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status
 from .update.follower import Follower, Target
-from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Member, Renewal, SlotQuery
+from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Member, Renewal, Restore, SlotQuery
 from .update.links import SOCKET, Links
 from .update.loader import Loader, UpdateMode
 from .update.updater import WATCH_S, Updater
@@ -110,6 +111,8 @@ class GatewayConfig:
     member_tls: ssl.SSLContext | None = None
     links: Links | None = None
     """Where this host links the versions that it holds, if the hosts' slots are at different paths."""
+    restore: Restore | None = None
+    """How a member holds an older version for its engine to start on."""
     watch_s: float = WATCH_S
     update: UpdateMode = "auto"
     engine_keys: tuple[str, ...] = field(default=(), repr=False)
@@ -191,7 +194,7 @@ async def serve_gateway(
         client = await stack.enter_async_context(AsyncClient(config.socket))
         gate, listeners, guest_port = AdmissionGate(), [listener], 0
         if config.engine == "none":
-            book = HoldBook(client, config.links)
+            book = HoldBook(client, config.links, config.restore)
             stack.push_async_callback(book.close)
             role = _member(config, book, gate)
         else:
@@ -229,7 +232,7 @@ async def serve_gateway(
             gate.preempt(running, GatewayStoppingError(_STOPPED))
             limit_s = _ANSWER_S if any(each.preempted for each in running) else _ABORT_S
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(role.finished(), limit_s if running or gate.update else 0)
+                await asyncio.wait_for(role.finished(), limit_s if running or gate.updates else 0)
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
@@ -275,8 +278,8 @@ async def _leader(
     updater.switch.prefixes.max_age = config.prefix_cache_age
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
-    followers = {target.adapter: Follower(client, target, updater.serving.wake) for target in targets}
-    updater.serving.followers = tuple(followers.values())
+    followers = {target.adapter: Follower(client, target, updater.wake) for target in targets}
+    updater.followers = tuple(followers.values())
     proxy = await stack.enter_async_context(
         Proxy(
             config.engine_url,
@@ -313,7 +316,7 @@ async def _leader(
 
     async def finished() -> None:
         with contextlib.suppress(EngineError):
-            await updater.pauses.thaw()  # no trainer can resume its requests any more
+            await updater.pauses.for_trainer(RUNNING)  # no trainer can resume its requests any more
         await proxy.until_answered()
         await gate.until_empty(updates=True)
 
@@ -334,7 +337,7 @@ async def _leader(
     if config.wait_on_update_calls:
         app.middlewares.append(control.converge(right, saved, health_headers))
         tasks.create_task(control.run())
-        UpdateCalls(gate, followers, updater.limits, control, lambda: updater.serving.delay).add_routes(app.router)
+        UpdateCalls(gate, followers, updater.limits, control, updater.delay).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, updater)
 

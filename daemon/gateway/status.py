@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import asdict
 from typing import Any, Final, Self
 
 import msgspec
@@ -14,6 +13,7 @@ from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
 from .update.checks.verification import VerificationInfo
 from .update.follower import Follower
+from .update.switch import MoveInfo
 from .update.updater import Updater
 from .version_policy import Applied, Staleness
 
@@ -50,27 +50,9 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     on_its_way: dict[str, Any] | None
     refusal: str = ""
     """Why the newest held version cannot be loaded."""
-
-
-class MoveInfo(msgspec.Struct, frozen=True):
-    """One weight update, with the seconds spent in each phase."""
-
-    stream: str
-    version: int
-    loads: int
-    held_s: float
-    drained_s: float
-    paused_s: float
-    method: str = "full"
-    """"delta", "full", "adapter", or "start" if the engine started on this version."""
-    reason: str = ""
-    prepared_s: float = 0.0
-    checked: bool = False
-    """The delta was compared with a full reload, which the pause includes."""
-    relative: bool = False
-    """The delta had steps instead of values, and was checked against the signed sums."""
-    files_reason: str = ""
-    """Why the update needed the files, on a host that rebuilds them on demand."""
+    state: str = "idle"
+    reasons: list[str] = []
+    """Why it is not ready: the engine's reasons, the model's and its own, but no other adapter's."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,41 +109,35 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         cls, engine: str, engine_url: str, quiesce: bool, gate: AdmissionGate, mover: Updater, staleness: Staleness
     ) -> Self:
         """The status of a gateway before an engine."""
-        followers, attempts, state = mover.serving.followers, mover.attempts, mover.context.machine.state
-        streams = [_stream(follower, gate, attempts.refusal(follower)) for follower in followers]
-        reasons = [gate.blocked] if gate.blocked else []
-        for follower, info in zip(followers, streams, strict=True):
-            reasons += _reasons(follower, info, staleness)
-        if attempts.failure and (reasons or state == "error"):
-            reasons.append(f"the last update failed: {attempts.failure}")
-        if mover.switch.awaits_files and reasons:
-            reasons.append("the files are being rebuilt")
-        holding = _holding(gate)
-        if gate.update and mover.limits.loading_s > mover.limits.stall_s:
-            holding = f"new requests are held: {gate.delay}"
-        reasons += filter(None, [holding, _STOPPING if gate.stopping else ""])
+        state, first = gate.state, gate.state.foremost
+        streams = [_stream(follower, mover, staleness) for follower in mover.followers]
+        shared = [state.blocked, *(why for each in streams if not each.adapter for why in each.reasons)]
+        stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover)
+        reasons = _distinct(*shared, *(why for each in streams for why in each.reasons), holding, stopping)
+        streams = [msgspec.structs.replace(s, reasons=_distinct(*shared, *s.reasons, stopping)) for s in streams]
+        updates = [first, state.model, *state.streams.values()]
         return cls(
             ready=not reasons,
             reasons=reasons,
             engine=engine,
             engine_url=engine_url,
-            state=state.value,
+            state=first.phase.value,
             commit_mode="quiesce" if quiesce else "in_place",
             update=mover.loader.mode,
-            applied=next((info.applied for info in streams if not info.adapter), None),
-            target=attempts.target.version if attempts.target else None,
+            applied=AppliedInfo.of(state.model.applied),
+            target=next((each.target.version for each in updates if each.target), None),
             active_requests=gate.active,
-            last_error=attempts.failure or None,
+            last_error=next((each.failure.why for each in updates if each.failure), None),
             streams=streams,
-            moves=[MoveInfo(**asdict(report)) for report in mover.switch.reports],
-            stale_modules=mover.monitor.stale_modules,
+            moves=list(mover.switch.reports),
+            stale_modules=sorted({name for worker in state.workers for name in worker.stale}),
             verification=mover.verifier.schedule.info,
             holding=holding,
-            files_reason=mover.switch.files_reason,
-            awaits_files=mover.switch.awaits_files,
-            note=mover.serving.delay,
+            files_reason=first.files_reason,
+            awaits_files=any(each.awaits_files for each in updates),
+            note=mover.delay(),
             restarting=gate.restarting and not gate.stopping,
-            turn=mover.serving.turn(),
+            turn=mover.turn(),
             layout=mover.loader.layout,
             replicas=getattr(mover.context.engine, "ranks", 1),  # a driver that was written for a release may lack it
         )
@@ -172,38 +148,37 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         return cls(ready=not stopping, reasons=[_STOPPING] if stopping else [], engine="none", holds=holds)
 
 
-def _holding(gate: AdmissionGate) -> str:
-    update = gate.update
-    if update and update.draining and update.drain is Drain.ALL and time.monotonic() > update.began_s + _HOLDING_S:
-        return f"new requests are held: {gate.delay}"
+def _distinct(*reasons: str) -> list[str]:
+    return list(dict.fromkeys(filter(None, reasons)))
+
+
+def _holding(gate: AdmissionGate, mover: Updater) -> str:
+    for each in gate.updates.values():
+        drains_long = each.drain is Drain.ALL and time.monotonic() > each.began_s + _HOLDING_S
+        if drains_long if each.closed_s is None else mover.limits.loading_s > mover.limits.stall_s:
+            return f"new requests are held: {gate.delay(each)}"
     return ""
 
 
-def _stream(follower: Follower, gate: AdmissionGate, refusal: str) -> StreamInfo:
-    applied, status = gate.applied(follower.target.stream), follower.status
-    behind_here = 0
+def _stream(follower: Follower, mover: Updater, staleness: Staleness) -> StreamInfo:
+    """Describe a stream, with only its own reasons."""
+    stream, status = mover.state.streams[follower.target.stream], follower.status
+    applied, lag = stream.applied, status.lag if status else 0
     if applied is not None and follower.current is not None and follower.current > applied.order:
-        behind_here = max(1, follower.current[1] - applied.version)
+        lag += max(1, follower.current[1] - applied.version)
+    lag_s = max(status.lag_s if status else 0.0, follower.waiting_s(applied))
+    unknown = follower.failure and f"its lag is unknown: {follower.failure}"
+    stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
     return StreamInfo(
-        stream=follower.target.stream,
-        adapter=follower.target.adapter,
+        stream=stream.name,
+        adapter=stream.adapter,
         applied=AppliedInfo.of(applied),
         held=sorted(each.version for each in follower.held),
         head=status.head.version if status and status.head else None,
-        lag=(status.lag if status else 0) + behind_here,
-        lag_s=max(status.lag_s if status else 0.0, follower.waiting_s(applied)),
+        lag=lag,
+        lag_s=lag_s,
         on_its_way=follower.on_its_way(),
-        refusal=refusal,
+        refusal=mover.refusal(follower),
+        state=stream.phase.value,
+        reasons=stream.reasons(stale if applied else follower.failure, is_blocked=bool(mover.state.blocked)),
     )
-
-
-def _reasons(follower: Follower, info: StreamInfo, staleness: Staleness) -> list[str]:
-    name = f"stream {info.stream}"
-    if info.applied is None:
-        return [f"{name}: no weights confirmed yet" + (f" ({follower.failure})" if follower.failure else "")]
-    stale = staleness.reason(info.lag, info.lag_s)
-    if stale is not None:
-        return [f"{name}: {stale}"]
-    if follower.failure and (staleness.versions or staleness.seconds):
-        return [f"{name}: its lag is unknown: {follower.failure}"]
-    return []

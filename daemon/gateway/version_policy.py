@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
+from ..client.schemas import VersionInfo
 from .constraint import Constraint
 
 ANNOUNCE_S: Final = 2.0
@@ -23,11 +24,18 @@ class Applied:
     version: int
     manifest: str
     label: str = ""
+    salt: str = field(default="", compare=False, repr=False)
+    """Sets these weights' cached prefixes apart from those of an earlier load of the same version."""
 
     @property
     def order(self) -> Order:
         """What versions are compared by."""
         return self.epoch, self.version
+
+
+def identity(version: VersionInfo) -> Applied:
+    """Return the fields by which the gateway identifies a version."""
+    return Applied(version.epoch, version.version, version.manifest, version.label)
 
 
 def next_version(applied: Order | None, held: Collection[Order], waiting: Collection[Constraint]) -> Order | None:

@@ -25,7 +25,7 @@ async def test_an_updater_is_wired_and_read_through_its_released_members():
     updater = Updater(engine, gate, SimpleNamespace(), quiesce=False, drain_s=1, loader=SimpleNamespace())
     follower = Follower(None, Target("s"), updater.wake)
     updater.followers = (follower,)
-    assert updater.serving.model is follower
+    assert updater.followers == (follower,)
     await updater.look()
     assert (gate.blocked, updater.engine_failure) == ("", "")
     updater.mistrust("a wrong label")

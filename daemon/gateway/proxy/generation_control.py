@@ -21,6 +21,8 @@ from aiohttp.typedefs import Handler, Middleware
 from ....protocol.errors import ProtocolError
 from ....protocol.wire.control import PauseMode, PauseState, peek_pause
 from ..admission import AdmissionGate
+from ..core.events import Held
+from ..core.state import RUNNING, Pause
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, Kind
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
@@ -117,7 +119,7 @@ class _Generation:
 
 
 class GenerationControl:
-    """Owns the trainer's pause. `run` is its task, and `forward` wraps the proxy's handler.
+    """Holds the trainer's pause. `run` is its task, and `forward` wraps the proxy's handler.
 
     A pause ends by itself `timeout_s` after the trainer's last call. `_enter` sets the state and holds new requests at
     once. `_settle` then brings the running requests to it, and is repeated until it succeeds.
@@ -142,8 +144,6 @@ class GenerationControl:
         self._partials = partials
         self._timeout_s = timeout_s
         self._generations: dict[asyncio.Task[Any], _Generation] = {}
-        self._hold = contextlib.ExitStack()
-        self._paused = asyncio.Event()
         self._switching = asyncio.Lock()
         self._mode: PauseMode = ""
         self._unsettled = asyncio.Event()
@@ -229,19 +229,15 @@ class GenerationControl:
         """Repeat the abort, because it misses a request that is still on its way to the engine."""
         await self._engine.abort_all()
         if self._gate.active:
-            await self._pauses.thaw()  # a paused engine ends nothing
+            await self._pauses.for_trainer(RUNNING)  # a paused engine ends nothing
         deadline_s = time.monotonic() + (_ABORT_S if self._engine.pauses else 0)
         while self._gate.active and time.monotonic() < deadline_s:
             try:
                 async with asyncio.timeout(_REPEAT_S):
-                    await self._emptied()
+                    await self._gate.until_empty()
             except TimeoutError:
                 await self._engine.abort_all()
         self._gate.cut_all(_aborted())
-
-    async def _emptied(self) -> None:
-        while self._gate.active:
-            await self._gate.changes().wait()
 
     # -- pausing ----------------------------------------------------------------------------------------------
 
@@ -253,7 +249,7 @@ class GenerationControl:
         with self.trainer_waits():
             await self._settle()
             while self._mode == "wait" and self._gate.active:
-                await self._gate.changes().wait()
+                await self._gate.wait()
         return _ok("new requests wait until generation is resumed", timeout_s=self._timeout_s)
 
     async def _resume(self, request: web.Request) -> web.Response:
@@ -267,7 +263,7 @@ class GenerationControl:
         return _ok("resumed")
 
     async def _is_paused(self, _request: web.Request) -> web.Response:
-        return web.json_response({"is_paused": self._paused.is_set()})
+        return web.json_response({"is_paused": "trainer" in self._gate.state.holds})
 
     def _take_call(self, request: web.Request, mode: PauseMode) -> None:
         """Raises CallSupersededError."""
@@ -286,9 +282,8 @@ class GenerationControl:
 
     def _enter(self, mode: PauseMode, for_s: float) -> None:
         self._mode = mode
-        if mode and not self._paused.is_set():
-            self._hold.enter_context(self._gate.held())
-            self._paused.set()
+        if mode and "trainer" not in self._gate.state.holds:
+            self._gate.dispatch(Held("trainer", RUNNING))
         self._unsettled.set()
         self._renew(for_s)
 
@@ -303,16 +298,15 @@ class GenerationControl:
             self._unsettled.clear()
             try:
                 if not self._mode:
-                    await self._pauses.thaw()
+                    await self._pauses.for_trainer(RUNNING)
                     if not self._mode:
-                        self._hold.close()
-                        self._paused.clear()
+                        self._gate.dispatch(Held("trainer", None))
                 elif self._gate.active and self._mode == "abort":
                     await self._end_running()
                 elif self._gate.active and self._mode == "wait":
-                    await self._pauses.thaw()
+                    await self._pauses.for_trainer(RUNNING)
                 elif self._gate.active and not self._gate.stopping:
-                    await self._pauses.freeze(retract=self._mode == "retract")
+                    await self._pauses.for_trainer(Pause("trainer", keep_cache=self._mode != "retract"))
             except (EngineError, asyncio.CancelledError):
                 self._unsettled.set()
                 raise

@@ -22,6 +22,7 @@ from ...client.errors import LocalError
 from ..access import CREDENTIALS, attempts, is_preflight
 from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
+from ..core.events import Cached
 from ..drivers.base import Engine, EngineError, member
 from ..drivers.routes import PAUSES, RESUMES, UPDATES, Kind
 from ..errors import (
@@ -101,8 +102,7 @@ class Proxy:
         self._url = url.rstrip("/")
         self._engine = engine
         self._gate = gate
-        self._serving, self._attempts, self._monitor = mover.serving, mover.attempts, mover.monitor
-        self._health = mover.health
+        self._mover, self._monitor, self._health = mover, mover.monitor, mover.health
         self._followers = followers
         self._prefixes, self._pins = mover.switch.prefixes, RankPins()
         self._spawn = spawn
@@ -213,7 +213,7 @@ class Proxy:
         The request carries the client's credentials, never the gateway's key: the response may contain secrets.
         """
         assert self._session is not None
-        if self._serving.engine_failure:
+        if self._gate.state.unavailable:
             return {}
         headers = ProxiedRequest(request, b"", versioned=True).request_headers()
         url = yarl.URL(self._url + request.raw_path, encoded=True)
@@ -244,8 +244,9 @@ class Proxy:
 
         A batch of `mixed` adapters is admitted under one stream. It must end before any is updated, and has no session.
         """
-        self._gate.unsalted |= mixed
-        weights = self._gate.all_applied()
+        if mixed or kind is None:  # an unknown route may name an adapter in any way
+            self._gate.dispatch(Cached(self._gate.state.streams))
+        weights, model = self._gate.all_applied(), self._gate.state.model.name
         if exchange.start is not None:
             exchange.cache_version = exchange.start.version
         if body is not None:
@@ -258,14 +259,14 @@ class Proxy:
                 exchange.body = assemble(exchange.sent)
                 # /invocations also serves embeddings, which take no cache key.
                 takes_key = path != "/invocations" or "messages" in body or "prompt" in body
-                # Unknown weights are drained too, or the engine would label the request with the next version.
-                is_known = exchange.start is not None or not exchange.stream
+                # An unknown model is drained too, or the engine would label the request with the next version.
+                is_known = exchange.start is not None or not exchange.stream or exchange.stream != model
                 if weights and is_known and takes_key and not self._engine.bypasses_cache_key(body):
                     return
             elif constrained or changes:
                 exchange.body = assemble(body)
         if kind is not Kind.PASSIVE:
-            self._gate.unsalted = True
+            self._gate.dispatch(Cached([exchange.stream]))
 
     def _follow_session(self, exchange: ProxiedRequest, body: Members, path: str, *, mixed: bool) -> list[Applied]:
         """Send a request to its session's rank. Return the weights at which the session began, or []."""
@@ -316,7 +317,8 @@ class Proxy:
 
     async def _refusal(self, constraint: Constraint, follower: Follower | None) -> GatewayError:
         stream = follower.target.stream if follower else ""
-        applied, update, delay = self._gate.applied(stream), self._gate.update, self._gate.delay
+        applied, update = self._gate.applied(stream), self._gate.updates.get(stream)
+        delay = self._gate.delay(running) if (running := update or self._gate.loading) else ""
         if follower is not None:
             with contextlib.suppress(LocalError):  # what it said last is told then
                 await follower.look()
@@ -335,13 +337,13 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
-        elif behind := self._serving.delay:
+        elif not (known := self._gate.state.streams[stream]).adapter and (behind := self._mover.delay()):
             why = behind
-        elif self._attempts.failure:
-            why = f"the last update failed: {self._attempts.failure}"
+        elif known.failure:
+            why = f"the last update failed: {known.failure.why}"
         elif on_its_way is not None:
             why = f"version {on_its_way['version']} is being fetched"
-        elif self._attempts.target is None and (refused := self._attempts.refusal(follower)):
+        elif known.target is None and (refused := self._mover.refusal(follower)):
             why = refused
         elif follower.current is not None and (order is None or follower.current > order):
             why = f"version {follower.current[1]} is on this host, and its update is being prepared"

@@ -1,4 +1,4 @@
-"""Hold what the parts of one engine's updater share, including their only lock."""
+"""Hold what the parts of one engine's updater share. `updater` states the rules for the locks."""
 
 from __future__ import annotations
 
@@ -8,22 +8,36 @@ from dataclasses import dataclass, field
 from ..admission import AdmissionGate
 from ..drivers.base import Engine
 from ..drivers.limits import Limits
+from .follower import Follower
 from .group_lease import Group
 from .loader import Loader
-from .state_machine import Machine
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateContext:
-    """One engine, and the objects through which it is updated. `updater` states the rules for `lock`."""
+    """One engine, and the objects through which it is updated."""
 
     engine: Engine
     gate: AdmissionGate
     group: Group
     loader: Loader
+    limits: Limits
     watch_s: float
     """Interval at which the engine and the group's other hosts are polled."""
-    machine: Machine = field(default_factory=Machine)
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """The engine lock. It keeps a check of the engine from seeing an update half done."""
-    limits: Limits = field(default_factory=Limits)
+    followers: dict[str, Follower] = field(default_factory=dict)
+    """By stream."""
+    model_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    engine_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def model(self) -> Follower:
+        """The follower of the model's own weights. The gateway must have one."""
+        return self.followers[self.gate.state.model.name]
+
+    def sums_problem(self) -> str:
+        """Return why the engine needs files on a host that rebuilds on demand, or ""."""
+        return fault.why if (fault := self.gate.state.sums_fault) else self.loader.relative_problem
+
+    def uses_sums(self, follower: Follower) -> bool:
+        """Return whether a stream is updated and verified by the signed sums, without files."""
+        return follower.on_demand and not follower.target.adapter and not self.sums_problem()

@@ -32,7 +32,15 @@ from ...engines.plugin_protocol import (
     Verify,
 )
 from ...errors import BadInputError
-from ..drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, HttpEngine, Load
+from ..drivers.base import (
+    Engine,
+    EngineAnswerError,
+    EngineError,
+    EngineRefusedError,
+    HttpEngine,
+    Load,
+    UpdatesForbiddenError,
+)
 from ..version_policy import Applied
 from . import model_config
 
@@ -60,6 +68,10 @@ class PartlyLoadedError(VersionRefusedError):
     """The engine's loader leaves weights that the model needs on no rank. No reload changes that."""
 
     remedy = "check that config.json fits the tensors, or use other parallelism options or another engine release"
+
+
+class ForbiddenSetupError(VersionRefusedError):
+    """The engine was started in a way that allows no update. `__cause__` says how."""
 
 
 class WeightsDifferError(EngineError):
@@ -142,7 +154,7 @@ class Loader:
         # An older gateway may have served a partly loaded model.
         return all(reply.manifest == manifest for reply in replies) and await self._read_layout()
 
-    async def adopt(self, load: Load) -> None:
+    async def adopt(self, load: Load, paused: Callable[[], contextlib.AbstractAsyncContextManager[None]]) -> None:
         """Check and label an engine that has just started on the files of `load`, in place of loading them again.
 
         Raises VersionRefusedError if the version does not fit the model, so that no reload would help either.
@@ -154,10 +166,8 @@ class Loader:
             raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
         if not self._no_plugin:
             loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True, keep=self.on_demand)
-            async with contextlib.AsyncExitStack() as pause:
-                if any(reply.starved for reply in inspected):  # vLLM lends its KV cache's memory only in a pause
-                    pause.push_async_callback(self._engine.resume)
-                    await self._engine.pause(idle=False)
+            is_starved = any(reply.starved for reply in inspected)  # vLLM lends its KV cache's memory only in a pause
+            async with paused() if is_starved else contextlib.nullcontext():
                 replies = await self._engine.call_plugin(loaded)
             self._note_load(await self._finish(replies))
             await self.update_layout()
@@ -447,7 +457,8 @@ class Loader:
             replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path, sliced=True))
             replies = await self._finish(replies)
         except (BadInputError, EngineAnswerError) as error:
-            raise VersionRefusedError(f"{refused}: {error.args[0]}") from None
+            kind = ForbiddenSetupError if isinstance(error, UpdatesForbiddenError) else VersionRefusedError
+            raise kind(f"{refused}: {error.args[0]}") from error
         complete = bool(replies) and all(reply.complete for reply in replies)
         if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
             raise VersionRefusedError(f"{refused}: {problem}")

@@ -1,128 +1,101 @@
-"""Pause and resume the engine, for an update and for a trainer.
-
-Invariant: a resume is sent for every pause that this gateway begins, even for one whose call failed and one that lasts
-until the gateway stops. A trainer's pause (a freeze) outlasts successful updates, which leave the engine paused.
-
-Locking: `freeze` and `thaw` run in request handlers and take the engine lock. `resume_at_exit` runs after the
-updater's tasks have ended and takes none. Callers of the other coroutines hold the lock.
-"""
+"""Send the pause or the resume that the state asks for. Nothing else pauses or resumes the engine."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
-from functools import partial
+from collections.abc import AsyncIterator
 from typing import Final
 
 import structlog
 
-from ..drivers.base import Condition, EngineError, EngineRefusedError
+from ..core.events import Cached, Held, PauseSent
+from ..core.state import RUNNING, Pause
+from ..drivers.base import EngineError, EngineRefusedError
 from .context import UpdateContext
-from .state_machine import Event, State
 
 _log: Final = structlog.get_logger(__name__)
 
 RESUMES: Final = 3
-"""Attempts to resume the engine after an update."""
+"""Attempts to resume the engine at once. After them, each poll tries again."""
 _LAST_RESUME_S: Final = 1.5
 
 
 class PauseControl:
-    """Tracks the pauses that this gateway is responsible for. Coroutines raise EngineError."""
+    """Methods raise EngineError. Their callers hold the engine lock, except those of `for_trainer` and `at_exit`."""
 
     def __init__(self, context: UpdateContext) -> None:
-        self._engine, self._gate = context.engine, context.gate
-        self._machine, self._lock, self._limits = context.machine, context.lock, context.limits
-        self._freeze: Callable[[], Awaitable[None]] | None = None
-        """Pauses the engine as the trainer asked, until the trainer resumes it."""
-        self._owes_resume = False
-        """Whether the last pause failed, and may have taken effect all the same."""
+        self._engine, self._lock = context.engine, context.engine_lock
+        self._gate, self._state = context.gate, context.gate.state
 
-    @property
-    def frozen(self) -> bool:
-        """Whether a trainer has paused the running requests."""
-        return self._freeze is not None
+    async def settle(self) -> None:
+        """Bring the engine to the pause that its holders want."""
+        while pause := self._state.owed:
+            try:
+                await self._send(pause)
+            except (EngineError, asyncio.CancelledError) as error:
+                rejected = isinstance(error, EngineRefusedError) and error.unauthorized
+                self._gate.dispatch(PauseSent(pause, str(error) or "the call was cancelled", rejected))
+                raise
+            self._gate.dispatch(PauseSent(pause))
 
-    async def freeze(self, *, retract: bool) -> None:
-        """Stop the running requests until `thaw`. With `retract`, they lose their KV cache.
+    async def _send(self, pause: Pause) -> None:
+        if pause.holder == "trainer" and not pause.keep_cache:
+            return await self._engine.retract()
+        if pause != RUNNING:
+            return await self._engine.pause(idle=pause.idle, keep_cache=pause.keep_cache)
+        for _ in range(RESUMES - 1):
+            with contextlib.suppress(EngineError):
+                return await self._engine.resume()
+        return await self._engine.resume()
 
-        Updates go on, and leave the engine paused. Requests that an update has to drain run to their end first.
-        """
-        async with self._lock:
-            self._freeze = self._engine.retract if retract else partial(self._engine.pause, idle=False, keep_cache=True)
-            await self._freeze()
-
-    async def thaw(self) -> None:
-        """End a freeze."""
-        if self.frozen:
-            async with self._lock:
-                await self._engine.resume()
-                self._freeze = None
-
-    async def pause(self, *, idle: bool, keep_cache: bool, drop_embeddings: bool = False) -> None:
-        """Pause the engine for an update, after any flush that is due. On failure it keeps serving its weights."""
+    @contextlib.asynccontextmanager
+    async def for_update(
+        self, *, idle: bool = False, keep_cache: bool = False, flush: bool = False
+    ) -> AsyncIterator[None]:
+        """Keep the engine paused in the block. A resume that fails is a fault of the engine, and is not raised."""
+        self._gate.dispatch(Held("update", Pause("update", idle, keep_cache)))
         try:
-            if self._gate.unsalted:
-                await self._engine.flush()
-                self._gate.unsalted = False
-            self._owes_resume = True
-            await self._engine.pause(idle=idle, keep_cache=keep_cache)
-            if drop_embeddings:
-                await self._drop_embeddings()
+            if flush:
+                await self.flush()
+            await self.settle()
+            yield
+        finally:
+            self._gate.dispatch(Held("update", None))
+            if not ((task := asyncio.current_task()) and task.cancelling()):  # `at_exit` has a time limit
+                with contextlib.suppress(EngineError):
+                    await self.settle()
+
+    async def clear_caches(self) -> None:
+        """Turn an update's pause into one that keeps no cache."""
+        self._gate.dispatch(Held("update", Pause("update")))
+        await self.settle()
+
+    async def flush(self) -> None:
+        """Empty the prefix cache of an idle engine."""
+        unsalted = self._state.unsalted
+        self._gate.dispatch(Cached(None))  # first, so that a request that enters meanwhile counts
+        try:
+            await self._engine.flush()
         except EngineError:
-            self._machine.take(Event.FAILED)
-            self._owes_resume = True
-            with contextlib.suppress(EngineError):  # the first error is the one to tell
-                await self._engine.resume()
+            self._gate.dispatch(Cached(unsalted))
             raise
-        self._owes_resume = False
-        self._machine.take(Event.PAUSED)
 
-    async def _drop_embeddings(self) -> None:
-        try:
-            await self._engine.drop_embeddings()
-        except EngineRefusedError as error:
-            _log.warning("clearing all of the engine's caches", reason=str(error))
-            await self._engine.pause(idle=False)
+    async def for_trainer(self, pause: Pause) -> None:
+        """During a trainer's pause, stop the running requests or let them go on. Return when the engine has done so."""
+        if "trainer" in self._state.holds and (self._state.frozen or pause != RUNNING):
+            self._gate.dispatch(Held("trainer", pause))
+            while True:
+                async with self._lock:
+                    await self.settle()
+                if not (self._state.frozen and self._state.draining):
+                    return
+                await self._gate.wait()
 
-    async def resume(self) -> None:
-        """End an update's pause, or restore the trainer's freeze."""
-        for left in reversed(range(RESUMES)):
-            try:
-                await (self._freeze or self._engine.resume)()
-            except EngineError:
-                if not left:
-                    self._machine.take(Event.FAILED)
-                    raise
-            else:
-                self._machine.take(Event.RESUMED)
-                return
-
-    async def without_own_pause(self, condition: Condition) -> Condition:
-        """Return `condition`, paused only if somebody else paused the engine. End a pause whose call had failed."""
-        if self.frozen:
-            return replace(condition, paused=False)
-        if condition.paused and self._owes_resume and not condition.asleep:
-            await self._engine.resume()
-            self._owes_resume = False
-            return replace(condition, paused=False)
-        return condition
-
-    async def resume_at_exit(self) -> None:
+    async def at_exit(self) -> None:
         """Resume an engine that this gateway may have left paused. A failure is only logged."""
-        if self.frozen or self._owes_resume or self._machine.state in {State.LOADING, State.RESUMING}:
-            try:
-                await asyncio.wait_for(self._engine.resume(), _LAST_RESUME_S)
-            except (EngineError, TimeoutError) as error:
-                _log.warning("resume not confirmed", reason=str(error) or "the engine is busy")
-
-    def engine_stopped(self) -> None:
-        """Forget the freeze, which ends with the engine's process, and close the calls that would delay its exit."""
-        self._freeze = None
-        self._limits.stop("the engine is being replaced")
-
-    def engine_started(self) -> None:
-        """Forget a failed pause of the previous process, and allow calls again."""
-        self._owes_resume, self._limits.stopped = False, ""
+        self._gate.dispatch(Held("trainer", None))
+        try:
+            await asyncio.wait_for(self.settle(), _LAST_RESUME_S)
+        except (EngineError, TimeoutError) as error:
+            _log.warning("resume not confirmed", reason=str(error) or "the engine is busy")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from ..admission import Admission, AdmissionGate
@@ -23,7 +23,7 @@ class PrefixCache:
     begin again when the served weights change outside `carried`, and after a new doubt.
     """
 
-    def __init__(self, gate: AdmissionGate, followers: Callable[[], Sequence[Follower]]) -> None:
+    def __init__(self, gate: AdmissionGate, followers: Collection[Follower]) -> None:
         self.max_age = 0
         """How many versions old a session's prefix may be. With 0, no prefix outlives an update."""
         self.media_requests = 0
@@ -46,7 +46,7 @@ class PrefixCache:
         stream = admission.stream
         oldest = max(admission.start.version - self.max_age, admission.constraint.min_cache_version or 0)
         # The label of an adapter's response could not tell that its prefix is from an older base model.
-        bases = {each.target.stream for each in self._followers() if not each.target.adapter} - {stream}
+        bases = {each.target.stream for each in self._followers if not each.target.adapter} - {stream}
 
         def choose(began: dict[str, Applied] | None) -> dict[str, Applied]:
             if began is None or began[stream].version < oldest:
@@ -80,9 +80,9 @@ class PrefixCache:
 
     def _check_served(self) -> None:
         """Compare by identity, because an equal version that was loaded again has another history."""
-        streams = sorted(each.target.stream for each in self._followers())
+        streams = sorted(each.target.stream for each in self._followers)
         served = {stream: applied for stream in streams if (applied := self._gate.applied(stream))}
-        doubts = frozenset[str]().union(*(each.doubts.known() for each in self._followers()))
+        doubts = frozenset[str]().union(*(each.doubts.known() for each in self._followers))
         if doubts - self._doubts or any(served.get(each) is not self._served.get(each) for each in streams):
             self._began, self._served = SessionTable(), served
         self._doubts = doubts

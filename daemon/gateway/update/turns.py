@@ -20,10 +20,9 @@ from ....protocol.gossip.turns import Limits, TurnQueue
 from ....protocol.wire.manifest import MAX_CAUSE, Phase
 from ...client.errors import LocalError, UnknownRouteError
 from ...client.fleet import Turn
-from ..admission import AdmissionGate
+from ..core.state import Fault
 from ..version_policy import Applied
-from .attempts import Attempts
-from .serving import ServingState
+from .context import UpdateContext
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -52,9 +51,11 @@ class _Failure:
 class Turns:
     """One engine's part in the fleet's turns."""
 
-    def __init__(self, gate: AdmissionGate, serving: ServingState, attempts: Attempts) -> None:
+    def __init__(self, context: UpdateContext) -> None:
         self.needed: Restart | None = None
-        self._gate, self._serving, self._attempts = gate, serving, attempts
+        self.waiting = ""
+        """Why an engine that still serves does not restart yet for a version that needs it."""
+        self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._id = secrets.token_hex(8)
         self._setup = ""
         """That of the last engine that has started."""
@@ -87,14 +88,14 @@ class Turns:
         """Return what the other engines are told."""
         self._note_success()
         needed, phase = self.needed or self._unconfirmed, Phase.RUNNING
-        if needed and (self._serving.down or not self.needed):
+        if needed and (self._gate.restarting or not self.needed):
             phase = Phase.RESTARTING
             if cause := self._refusal(needed):
                 self._fail(needed, cause)
-        elif needed and not (self._serving.suspended or self._backs_off(needed)):
+        elif needed and not (Fault.SUSPENDED in self._state.faults or self._backs_off(needed)):
             phase = Phase.WAITING
         return Turn(
-            stream=self._serving.model.target.stream,
+            stream=self._state.model.name,
             id=self._id,
             phase=phase,
             setup=needed.setup if needed and phase is not Phase.RUNNING else self._setup,
@@ -110,9 +111,9 @@ class Turns:
                 self._news.clear()
                 if (needed := self.current()) is None:
                     queue, why = None, ""
-                elif self._serving.suspended:
+                elif Fault.SUSPENDED in self._state.faults:
                     queue, why = None, "waits until the engine is woken up or resumed"
-                elif self._gate.applied(self._serving.model.target.stream) is None:
+                elif self._state.model.applied is None:
                     return  # it has no weights to go on with
                 elif self._failure and self._backs_off(needed):
                     queue, why = None, f"that failed here: {self._failure.cause}"
@@ -123,7 +124,7 @@ class Turns:
                     if not (why := await self._delay(queue)) and needed is self.current():
                         return
                 text = f"version {needed.version.version} needs a restart, and {why}" if needed and why else ""
-                self._serving.waiting = text
+                self.waiting = text
                 if needed and why and why != told:
                     _log.info("restart postponed", reason=text, change=needed.change)
                 told = why
@@ -131,11 +132,11 @@ class Turns:
                     async with asyncio.timeout(POLL_S if needed else None):
                         await self._news.wait()
         finally:
-            self._serving.waiting = ""
+            self.waiting = ""
 
     def current(self) -> Restart | None:
         """Return the restart that is needed, unless the engine has since taken a later version without one."""
-        applied = self._gate.applied(self._serving.model.target.stream)
+        applied = self._state.model.applied
         if self.needed and applied and applied.order > self.needed.version.order:
             self.needed = None
         return self.needed
@@ -144,7 +145,7 @@ class Turns:
         if self._limits.percent >= 100:
             return ""
         try:
-            listed = await self._serving.model.turns()
+            listed = await self._context.model.turns()
         except UnknownRouteError:
             return ""  # a daemon of an earlier release knows of no other engine
         except LocalError:
@@ -153,7 +154,7 @@ class Turns:
         return queue.delay(self.turn().state, fleet, listed.lag_s, time.monotonic())
 
     def _note_success(self) -> None:
-        if self._gate.applied(self._serving.model.target.stream):
+        if self._state.model.applied:
             self._unconfirmed = None
             if self._failure and self._failure.restart.setup == self._setup:
                 self._failure = None
@@ -161,8 +162,9 @@ class Turns:
     def _refusal(self, needed: Restart) -> str:
         """Return why the engine did not start on the needed version or a later one, or ""."""
         first = needed.version.order
-        later = [each.manifest for each in self._serving.model.known if (each.epoch, each.version) >= first]
-        return next(filter(None, map(self._attempts.refused.get, [needed.version.manifest, *later])), "")
+        later = [each.manifest for each in self._context.model.known if (each.epoch, each.version) >= first]
+        refused = self._state.refusals(self._state.model.name)
+        return next(filter(None, map(refused.get, [needed.version.manifest, *later])), "")
 
     def _fail(self, restart: Restart, cause: str) -> None:
         last = self._failure if self._failure and self._failure.restart.setup == restart.setup else None

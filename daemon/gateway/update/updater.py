@@ -1,52 +1,48 @@
-"""Keep one engine on the latest version: assemble the parts that update and watch it, and decide what to load when.
+"""Keep one engine on the latest versions: assemble the parts that update and watch it, and decide what to load.
 
-Invariant: an answer's label names the weights that produced it. `ServingState` alone sets and withdraws labels, and
-sets one only after the engine has confirmed the weights. One update runs at a time.
+Each stream has its own update task. All tasks share one event loop with the request handlers, and one state, `core`.
 
-Tasks: `run` owns the update task, the monitor's, the watchdog's, the health probe's and, per stream, tasks that poll
-the group for doubts, verify the engine and await the next delta. All share one event loop with the request handlers.
-
-Locking: whoever changes, polls or verifies the engine holds the engine lock, `UpdateContext.lock`. The order is leases,
-engine lock, closed gate. Where a lease is taken under the lock instead, the wait for it has a time limit. So has the
-verifier's wait for the lock, because its lease may keep the next version out of the slot.
-Proxied requests never take the lock.
+Locking: the model lock is held while the workers stage, calibrate or verify the model, which can take minutes. The
+engine lock is held from a pause to its resume and for each poll, so that no poll sees a load half done. The order is
+leases, model lock, drain, engine lock, closed gate. An adapter takes no model lock, so no stream waits for another's
+rebuild, staging or drain. Where a lease is taken under a lock instead, the wait for it has a time limit.
 
 A delta that needs no files takes no lease, so it does not wait until the daemon has written and hashed the version.
 On a host that rebuilds on demand, a lease can cost a pass over the whole model. There, updates are relative deltas, and
-an update that takes a lease names its reason. It waits for the rebuild without the engine lock or a time limit.
-If a daemon later finds wrong bytes that the weights may descend from, they are reloaded (see `doubt_tracker`).
+an update that takes a lease names its reason. It waits for the rebuild without a lock or a time limit.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 import structlog
 
-from ...client.errors import LocalError
+from ...client.errors import LocalError, UnknownVersionError
+from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
-from ..drivers.base import Engine, EngineAsleepError, EngineError
+from ..core.events import Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
+from ..core.state import Fault
+from ..core.transitions import Event
+from ..drivers.base import Engine, EngineError
 from ..drivers.limits import Limits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, next_version
-from .attempts import Attempts
 from .checks.engine_health import EngineHealth
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
-from .checks.sum_health import SumHealth
 from .checks.verifier import Verifier
-from .checks.watchdog import Watchdog
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
 from .loader import CHECK_REASON, Loader, VersionRefusedError, WeightsDifferError
 from .pause import PauseControl
-from .serving import ServingState
-from .state_machine import Event, State
-from .switch import VersionSwitch
+from .switch import MoveInfo, PutOffError, VersionSwitch
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -56,18 +52,9 @@ _FIRST_LOOK_S: Final = 5.0
 
 
 class Updater:
-    """Schedules one engine's updates. Set `serving.followers`, then start `run`."""
+    """Schedules one engine's updates. Set `followers`, then start `run`."""
 
-    context: UpdateContext
-    limits: Limits
-    serving: ServingState
-    attempts: Attempts
-    pauses: PauseControl
-    slots: SlotHealth
-    sums: SumHealth
     monitor: EngineMonitor
-    health: EngineHealth
-    switch: VersionSwitch
     verifier: Verifier
 
     def __init__(
@@ -82,164 +69,161 @@ class Updater:
         loader: Loader | None = None,
         verify_period_s: float = 0.0,
     ) -> None:
-        self.loader = loader or Loader(engine)
+        self.gate, self.state, self.loader = gate, gate.state, loader or Loader(engine)
         self.limits = getattr(engine, "limits", None) or Limits()  # a driver that was written for a release has none
-        self.context = context = UpdateContext(engine, gate, group, self.loader, watch_s, limits=self.limits)
-        self.serving = serving = ServingState(gate, engine.name)
-        self.attempts = Attempts()
-        self.pauses = PauseControl(context)
-        self.slots = SlotHealth(context, serving)
-        self.sums = SumHealth(self.loader, serving)
-        self.monitor = EngineMonitor(context, serving, self.pauses, self.slots, self.attempts)
-        self.health = EngineHealth(context, serving, self.pauses)
-        self.switch = VersionSwitch(
-            context, serving, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s
-        )
-        self.verifier = Verifier(context, serving, self.slots, self.monitor, verify_period_s, self.sums)
-        self._gate = gate
+        self.context = context = UpdateContext(engine, gate, group, self.loader, self.limits, watch_s)
+        self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
+        self.monitor = EngineMonitor(context, self.pauses, self.slots)
+        self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
+        self.verifier = Verifier(context, verify_period_s)
+        self.notes: list[Callable[[], str]] = []
+        """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
         self._failed_stops = 0
         """How many stops for an absolute delta have ended in a full load since the last delta."""
         self._loads_without_stop = 0
         """How many full loads of the latest version come before the next such stop."""
+        gate.dispatch(Diagnosed(Fault.UNCHECKED, "the engine has not been checked yet"), quiet=True)
+
+    @property
+    def followers(self) -> Sequence[Follower]:
+        """One for each stream. They must call `wake`."""
+        return tuple(self.context.followers.values())
+
+    @followers.setter
+    def followers(self, followers: Sequence[Follower]) -> None:
+        for each in followers:
+            self.context.followers[each.target.stream] = each
+            self.gate.dispatch(Followed(each.target.stream, each.target.adapter))
+
+    def wake(self) -> None:
+        """React to a change in a follower's versions or doubts."""
+        self.slots.check_doubts()
+        self.gate.changed()
+
+    def delay(self) -> str:
+        """Return what keeps the model from its next version, or ""."""
+        return "; ".join(filter(None, (note() for note in self.notes)))
+
+    def turn(self) -> Turn | None:
+        """Return the engine's state in the fleet's turns, if it takes part."""
+        return None
+
+    def refusal(self, follower: Follower) -> str:
+        """Return why the newest version of a stream on this host was refused, or "".
+
+        A start takes longer than a step, so one that failed is reported although newer versions have arrived since.
+        """
+        newest = max(follower.held, key=lambda each: (each.epoch, each.version), default=None)
+        start = "" if follower.target.adapter else next(iter(self.state.failed_starts.values()), "")
+        return start if newest is None else self.state.refusals(newest.stream).get(newest.manifest, start)
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
         with contextlib.suppress(TimeoutError):  # without the daemon's versions, the engine could not be adopted
             async with asyncio.timeout(_FIRST_LOOK_S):
-                for follower in self.serving.followers:
+                for follower in self.followers:
                     with contextlib.suppress(LocalError):
                         await follower.look()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.monitor.run())
                 tasks.create_task(self.health.run())
-                tasks.create_task(Watchdog(self.context, self.serving, self.monitor).run())
-                tasks.create_task(self._drive())
-                for follower in self.serving.followers:
-                    if self.context.group.has_members:
-                        tasks.create_task(self.slots.watch(follower))
+                for follower in self.followers:
+                    tasks.create_task(self._follow(follower))
+                    tasks.create_task(self.slots.watch(follower))
                     if not follower.target.adapter:
                         tasks.create_task(self.verifier.run(follower))
                         tasks.create_task(self._await_deltas(follower))
         finally:
-            await self.pauses.resume_at_exit()
+            await self.pauses.at_exit()
 
     async def _await_deltas(self, follower: Follower) -> None:
         """Keep a request for the next delta pending, which makes the daemon prepare it before anything else."""
+        asked = None
         while True:
-            self.serving.moved.clear()
-            applied = self._gate.applied(follower.target.stream)
-            skips_files = self.sums.in_use(follower) if follower.on_demand else self.loader.may_skip_files
-            if applied is None or not skips_files or await follower.await_delta(applied):
-                await self.serving.moved.wait()
+            applied = self.state.model.applied
+            skips_files = self.context.uses_sums(follower) if follower.on_demand else self.loader.may_skip_files
+            if applied is None or applied is asked or not skips_files:
+                await self.gate.wait()
+            elif await follower.await_delta(applied):
+                asked = applied
 
-    async def _drive(self) -> None:
+    async def _follow(self, follower: Follower) -> None:
+        """Update one stream whenever it has a version to load, and the state allows an attempt."""
+        stream = self.state.streams[follower.target.stream]
         while True:
-            if not self._gate.all_applied():
-                await self.monitor.look()  # the engine may have the weights already
-            await self._step()
-            await self._rest()
-
-    async def _rest(self) -> None:
-        """Wait for news, for a request that wants other weights, or for the next poll."""
-        waits = [asyncio.ensure_future(event.wait()) for event in (self.serving.news, self._gate.wanted)]
-        try:
-            await asyncio.wait(waits, timeout=self.context.watch_s, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for wait in waits:
-                wait.cancel()
-        self.serving.news.clear()
-        self._gate.wanted.clear()
-
-    async def _step(self) -> None:
-        """Update every stream that has a version to load, unless the engine is unavailable or a retry is not due."""
-        followers, machine = self.serving.followers, self.context.machine
-        plans = [(follower, version) for follower in followers if (version := self._next(follower)) is not None]
-        ready = not (self.serving.engine_failure or self._gate.stopping) and self.attempts.due
-        if not plans or not ready:
-            ahead = plans or any(self._is_behind(follower) for follower in followers)
-            machine.take(Event.ANNOUNCED if ahead else Event.GONE)
-            return
-        for follower, version in plans:
-            machine.take(Event.COMMITTED)
-            await self._try(follower, version)
+            version = self._next(follower)
+            if version and not self.gate.stopping and self.state.may_update(version, time.monotonic()):
+                await self._try(follower, version)
+                await asyncio.sleep(0)
+                continue
+            is_behind = follower.head is not None and (stream.applied is None or follower.head > stream.applied.order)
+            self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
+            await self.gate.wait(self.context.watch_s if version else None)
 
     def _next(self, follower: Follower) -> VersionInfo | None:
         """Return the version that a stream loads next, among those that this host holds."""
         if not self.context.engine.loads:
             return None
-        stream, refused = follower.target.stream, self.attempts.refused
-        applied = self._gate.applied(stream)
+        stream = follower.target.stream
+        applied, refused = self.gate.applied(stream), self.state.refusals(stream)
         known = [*follower.held, follower.ahead] if applied and follower.ahead else follower.held
         usable: list[Order] = [(each.epoch, each.version) for each in known if each.manifest not in refused]
-        order = next_version(None if applied is None else applied.order, usable, self._gate.waiting(stream))
+        order = next_version(None if applied is None else applied.order, usable, self.gate.waiting(stream))
         return None if order is None else follower.find(order) or follower.ahead
 
-    def _tell_loader(self) -> None:
-        """Have the next load prepare the workers for relative deltas, if the model's files are rebuilt on demand."""
-        self.loader.on_demand = any(each.on_demand for each in self.serving.followers if not each.target.adapter)
-
-    def _is_behind(self, follower: Follower) -> bool:
-        applied = self._gate.applied(follower.target.stream)
-        return follower.head is not None and (applied is None or follower.head > applied.order)
-
-    async def _try(self, follower: Follower, version: VersionInfo) -> None:
+    async def _try(self, follower: Follower, newest: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""
-        self.attempts.target = version
-        self._tell_loader()
+        version, stream = newest, self.state.streams[newest.stream]
+        self.gate.dispatch(Stepped(stream.name, Event.COMMITTED, newest))
         try:
-            if not follower.target.adapter:
-                await self.slots.repair_if_suspect(version)
-            is_absolute = not self.sums.in_use(follower)
-            newest, version = version, await self._first_stop(follower, version)
-            switch = self._switch_relative if follower.on_demand else self._switch_without_files
-            if not await switch(follower, version):
-                can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
-                if not (can_hold and (is_absolute or self.switch.files_reason == CHECK_REASON)):
-                    version = newest  # a full load may follow, which gains nothing from a stop on the way
-                if version.path is None and not version.on_demand:
-                    follower.ahead = None  # its commit brings it up again
-                    return
-                async with self.switch.rebuilt(follower, version), self.verifier.after_update(follower, version):
-                    if not await self.switch.to(follower, version, relative=self.sums.in_use(follower)):
-                        return  # the next attempt has the slots hashed
-            self._judge_stop(was_stop=is_absolute and version is not newest)
-        except GatewayStoppingError:
-            self.context.machine.take(Event.ABANDONED)
-        except EngineAsleepError as error:
-            self.serving.set_engine_failure(str(error))
+            if stream.adapter:
+                await self._with_files(follower, version, "an adapter is loaded from its files")
+            else:
+                await self._prepare_model(follower, version)
+                is_absolute, version = not self.context.uses_sums(follower), await self._first_stop(follower, newest)
+                if isinstance(move := await self._without_files(follower, version), str):
+                    can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
+                    if not (can_hold and (is_absolute or move == CHECK_REASON)):
+                        version = newest  # a full load may follow, which gains nothing from a stop on the way
+                    move = await self._with_files(follower, version, move)
+                self._judge_stop(move, was_stop=is_absolute and version is not newest)
+        except (PutOffError, GatewayStoppingError):
+            pass
         except WeightsDifferError as error:
-            self.sums.mismatch("delta", error.args[0])
+            self.gate.dispatch(Compared("delta", error.args[0]))
         except VersionRefusedError as error:
-            self.attempts.refuse(version, error)
+            return self.gate.dispatch(Refused(version, str(error), {each.manifest for each in follower.known}))
         except (EngineError, GroupNotReadyError, LocalError) as error:
-            if isinstance(error, GroupRefusedError):
+            if isinstance(error, GroupRefusedError) and not stream.adapter:
                 self._not_held = version.manifest
-            self.attempts.failed(version, error, back_off=self.context.machine.state is State.ERROR)
-        else:
-            self.attempts.succeeded()
-            if self.loader.layout_due:
-                async with self.context.lock:
-                    await self.loader.update_layout()
+            return self.gate.dispatch(Failed(version, str(error), superseded=isinstance(error, UnknownVersionError)))
+        return self.gate.dispatch(Ended(stream.name))
+
+    async def _prepare_model(self, follower: Follower, version: VersionInfo) -> None:
+        self.loader.on_demand = follower.on_demand
+        if self.monitor.may_adopt:
+            await self.monitor.look()  # the engine may have the weights already
+            if self.state.model.applied or self.state.unavailable:
+                raise PutOffError
+        await self.slots.repair_if_suspect(version)
 
     async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
-        """Return the version to load next. An engine that is far behind takes its deltas in stages."""
-        applied = self._gate.applied(version.stream)
-        if applied is None or follower.target.adapter or self.loader.mode == "full" or self.loader.plugin_problem:
+        """Return the model's version to load next. An engine that is far behind takes its deltas in stages."""
+        applied = self.state.model.applied
+        if applied is None or self.loader.mode == "full" or self.loader.plugin_problem:
             return version
-        if self.sums.in_use(follower):
+        if self.context.uses_sums(follower):
             stop = await follower.first_stop(applied, version)
         else:
             stop = version if self._loads_without_stop else follower.logged_stop(applied, version)
-        return version if stop.manifest in self.attempts.refused else stop
+        return version if stop.manifest in self.state.refusals(stop.stream) else stop
 
-    def _judge_stop(self, *, was_stop: bool) -> None:
+    def _judge_stop(self, move: MoveInfo, *, was_stop: bool) -> None:
         """Stop less and less often on the way while the engine loads every version in full."""
-        if not self.switch.reports or (method := self.switch.reports[-1].method) == "adapter":
-            return
-        if method == "delta":
+        if move.method == "delta":
             self._failed_stops = self._loads_without_stop = 0
         elif was_stop:
             self._loads_without_stop = 2**self._failed_stops
@@ -247,33 +231,55 @@ class Updater:
         else:
             self._loads_without_stop = max(self._loads_without_stop - 1, 0)
 
-    async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:
-        """Update by a relative delta. Returns False if the files are needed, and records why."""
-        if follower.target.adapter:
-            reason = "an adapter is loaded from its files"
-        elif (applied := self._gate.applied(version.stream)) is None:
-            reason = self.serving.lost_cause or "the engine holds no known version"
-        else:
-            if self.sums.problem() and self.sums.problem() == self.switch.files_reason:
+    async def _without_files(self, follower: Follower, version: VersionInfo) -> MoveInfo | str:
+        """Update the model by a delta alone if that saves a wait for its files. Otherwise return why they are used."""
+        model = self.state.model
+        if (applied := model.applied) is None:
+            return model.lost or "the engine holds no known version"
+        if not follower.on_demand:
+            may_skip = self.loader.may_skip_files and not (version.proven or self.verifier.starved)
+            if not (may_skip and await follower.delta_suffices(applied, version)):
+                return "this host rebuilds them at each step"
+        elif reason := self.context.sums_problem() or await follower.delta_problem(applied, version):
+            if reason == self.context.sums_problem() == model.files_reason:
                 remedy = 'if this lasts, set storage.rebuild = "each_step"'
-                _log.warning("every update rebuilds the files", reason=self.sums.problem(), remedy=remedy)
-            reason = self.sums.problem() or await follower.delta_problem(applied, version)
-        if not reason:
-            self.switch.files_reason = ""
+                _log.warning("every update rebuilds the files", reason=reason, remedy=remedy)
+            return reason
+        else:
+            self.gate.dispatch(FilesNeeded(model.name, ""))
             await self.context.group.until_committed(version)  # or one late host would have all rebuild their files
-            if await self.switch.to(follower, version, leased=False, relative=True):
-                self.sums.passed("delta")
-                return True
-            lost = self._gate.applied(version.stream) is None
-            reason = (self.serving.lost_cause if lost else self.loader.files_reason) or "the engine's weights changed"
-        self.switch.files_reason = reason
-        return False
+        move = await self.switch.to(follower, version, time.monotonic(), leased=False)
+        if move and move.relative:
+            self.gate.dispatch(Compared("delta"))
+        return move or self.loader.files_reason
 
-    async def _switch_without_files(self, follower: Follower, version: VersionInfo) -> bool:
-        """Update by the delta alone if the files are not ready to be read. Returns False if they are needed."""
-        applied = self._gate.applied(version.stream)
-        if applied is None or version.proven or follower.target.adapter:
-            return False
-        if not self.loader.may_skip_files or self.verifier.starved:
-            return False
-        return await follower.delta_suffices(applied, version) and await self.switch.to(follower, version, leased=False)
+    async def _with_files(self, follower: Follower, version: VersionInfo, reason: str) -> MoveInfo:
+        if version.path is None and not version.on_demand:
+            follower.ahead = None  # its commit brings it up again
+            raise PutOffError
+        began_s = time.monotonic()
+        async with self._rebuilt(follower, version, reason), self.verifier.after_update(follower, version):
+            move = await self.switch.to(follower, version, began_s, leased=True)
+        assert move is not None
+        return move
+
+    @contextlib.asynccontextmanager
+    async def _rebuilt(self, follower: Follower, version: VersionInfo, reason: str) -> AsyncIterator[None]:
+        """Wait until a host that rebuilds on demand has a version's files, and keep them for the update in the block.
+
+        The lease outlasts the calibration, so that no later rebuild takes the files away before it.
+        """
+        holds = contextlib.AsyncExitStack()
+        try:
+            if follower.on_demand:
+                self.gate.dispatch(FilesNeeded(version.stream, reason, waits=True))
+                try:
+                    await holds.enter_async_context(self.context.group.holding(version))
+                finally:
+                    self.gate.dispatch(FilesNeeded(version.stream, reason))
+                with contextlib.suppress(LocalError):  # no commit tells the verifier that the files are there
+                    await follower.look()
+            yield
+        finally:
+            with contextlib.suppress(LocalError, GroupNotReadyError):  # whatever was read had a lease of its own
+                await holds.aclose()

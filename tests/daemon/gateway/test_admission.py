@@ -6,9 +6,13 @@ import pytest
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Drain
 from patchswarm.daemon.gateway.constraint import ANY, Constraint
+from patchswarm.daemon.gateway.core.events import Diagnosed, Stopped
+from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.errors import EngineUnavailableError, GatewayStoppingError, WeightVersionMovedError
 from patchswarm.daemon.gateway.version_policy import Applied
 
+# These tests also cover the released `apply`, `forget` and `block`.
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 CUT = WeightVersionMovedError("cut")
 
 
@@ -173,9 +177,7 @@ async def test_forgotten_weights_satisfy_nobody(gate):
 
 
 async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gate):
-    gate.restarting = True
-    gate.block("starting")
-    gate.forget("qwen")
+    gate.dispatch(Stopped("starting"))
     with pytest.raises(EngineUnavailableError, match="starting; try again"):
         await gate.enter("qwen", ANY, patient)
     with pytest.raises(EngineUnavailableError, match="starting"):
@@ -185,7 +187,7 @@ async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gat
     gate.apply("qwen", version(2))
     await settled()
     assert gate.active == 0
-    gate.block("")
+    gate.dispatch(Diagnosed(Fault.DOWN))
     await settled()
     assert [each.admission.start for each in visitors] == [version(2)] * 2
     for each in visitors:
@@ -195,7 +197,7 @@ async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gat
     gate.block("dead")
     with pytest.raises(EngineUnavailableError, match="dead"):
         await gate.enter("qwen", Constraint(wait_s=3600), patient)
-    gate.restarting = True
+    gate.dispatch(Stopped("starting"))
     late = Visitor(gate, Constraint(wait_s=3600))
     await settled()
     gate.stop()

@@ -22,6 +22,7 @@ from daemon.single import Single, head_of, member_of, until
 from daemon.gateway import host
 from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.gateway.core.events import Compared
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.replica import bootstrap, schedule
@@ -499,6 +500,6 @@ async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(le
     node.verify = second[0].verify = verify
     await both(node, second, 1)
     await leader.at(1)
-    leader.updater.slots.mismatch("a tensor differs")
+    leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
     await leader.until(lambda status: len(status.moves) == 2)
     assert hashed == [(True, 1)] * 2

@@ -10,6 +10,8 @@ from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.single import until
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.core.events import Diagnosed, Held
+from patchswarm.daemon.gateway.core.state import Pause
 from patchswarm.daemon.gateway.update.checks import engine_health
 
 COMPLETE = "/v1/completions"
@@ -129,13 +131,13 @@ async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_
 async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node, engine, why, monkeypatch):
     monkeypatch.setattr(engine_health, "_PROMPT_S", 0.01)
     updater, verdicts = gateway.updater, []
-    monkeypatch.setattr(updater.serving, "set_unhealthy", verdicts.append)
+    monkeypatch.setattr(engine_health, "Diagnosed", lambda fault, why: verdicts.append(why) or Diagnosed(fault, why))
     request = await hold_request(gateway, engine)
     engine.ills.health, engine.ills.health_s = 503, 0.05
     updater.health.suspect()
     await until(lambda: engine.checks)
     if why == "a pause":
-        await updater.pauses.freeze(retract=False)
+        updater.gate.dispatch(Held("trainer", Pause("trainer", keep_cache=True)))
     elif why == "a load":
         engine.faults = {"/collective_rpc": ["wait"], "/update_weights_from_disk": ["wait"]}
         await node.commit(2)

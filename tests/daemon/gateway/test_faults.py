@@ -1,7 +1,6 @@
 """An engine that misbehaves: one clear error or the documented fall-back, never wrong weights under a right label."""
 
 import asyncio
-import re
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
@@ -66,15 +65,17 @@ async def test_a_full_load_ends_what_was_in_the_engine_with_an_error_not_with_ha
     await gateway.at(2)
 
 
-async def test_what_was_in_the_engine_when_its_weights_became_unknown_gets_no_answer(gateway, node, sglang):
+async def test_the_requests_in_an_engine_that_never_resumes_end_with_an_error(gateway, node, sglang):
     await sglang.allow(0)
     asked = asyncio.create_task(gateway.generate(rid="r"))
     await sglang.until(lambda: sglang.running)
-    sglang.faults["/continue_generation"] = ["refuse"] * 3
+    sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     await node.commit(2)
+    await gateway.until(lambda s: not s.ready)
+    gateway.updater.limits.stall_s = 1.0
     answer = await asked
     assert answer.status == 503
-    assert re.search(r"resume.*version 2", answer.json()["error"]["message"])
+    assert "did not resume" in answer.json()["error"]["message"]
 
 
 async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(open_gateway, node, sglang):
@@ -195,11 +196,14 @@ async def test_an_engine_that_does_not_pause_keeps_its_old_weights_and_serves_on
     await gateway.at(2)
 
 
-async def test_an_engine_that_does_not_resume_is_loaded_again(gateway, node, sglang):
-    sglang.faults["/continue_generation"] = ["refuse"] * 3
+async def test_an_engine_that_resumes_late_serves_without_another_load(gateway, node, sglang):
+    sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     await node.commit(2)
-    await gateway.until(lambda s: s.last_error is not None)
-    await gateway.at(2)
+    await gateway.until(lambda s: "did not resume" in str(s.reasons))
+    assert (await gateway.generate()).status == 503
+    sglang.faults.clear()
+    await gateway.until(lambda s: s.ready)
+    assert sglang.count(LOAD) == 2
     assert (await gateway.generate()).json()["output_ids"][0] == 2
 
 

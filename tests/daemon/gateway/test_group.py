@@ -7,6 +7,7 @@ import re
 import pytest
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.core.events import Compared
 from patchswarm.daemon.gateway.update import group_lease
 
 TOKEN = "the-secret-of-the-group"
@@ -222,9 +223,9 @@ async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_ha
     node.verify = second[0].verify = verify
     await both(node, second, 1)
     await leader.at(1)
-    async with leader.updater.context.lock:  # as a pass holds it
+    async with leader.updater.context.model_lock:  # as a pass holds it
         await both(node, second, 2)
         await second[0].until(lambda: "leased qwen 2" in second[0].log)
-        leader.updater.slots.mismatch("a tensor differs")
+        leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
     await leader.at(2)
     assert hashed == [(True, 1)] * 2

@@ -75,7 +75,7 @@ def engine(request, vllm, sglang):
 async def assert_untouched(gateway, engine, calls):
     assert [path for path, _ in engine.calls[calls:] if path != "/collective_rpc"] == []
     assert not engine.generated
-    assert not gateway.updater.context.gate.unsalted
+    assert not gateway.updater.state.unsalted
     assert (await gateway.ask("/v1/completions", {"model": "model", "prompt": "hi"}, headers=BEARER)).status == 200
 
 

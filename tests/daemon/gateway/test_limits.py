@@ -10,6 +10,7 @@ from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
 from patchswarm.daemon.gateway.drivers.limits import Limits, Work, work_of
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 LOADS = {"sglang": "/update_weights_from_disk", "vllm": "/collective_rpc"}
 COMPLETE = "/v1/completions"
@@ -45,7 +46,7 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
     running = asyncio.create_task(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
     await engine.until(lambda: engine.running)
     if doing == "holding the lock":
-        await gateway.updater.context.lock.acquire()
+        await gateway.updater.context.engine_lock.acquire()
     elif doing == "draining":
         await node.commit(2)
         await gateway.until(lambda status: status.state == "pausing")
@@ -69,7 +70,7 @@ async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gatewa
     await node.commit(1)
     gateway = await open_gateway(engine, stall_timeout_s=1.0)
     await gateway.at(1)
-    async with gateway.updater.context.lock:
+    async with gateway.updater.context.engine_lock:
         await engine.stop()
         await gateway.until(lambda status: "no answer" in str(status.faults))
 
@@ -163,14 +164,13 @@ async def test_no_call_stays_open_or_begins_once_the_engine_is_being_stopped(ope
     gateway = await open_gateway(vllm)
     await gateway.at(1)
     updater = gateway.updater
-    async with updater.context.lock:
+    async with updater.context.engine_lock:
         vllm.workers_free.clear()
         call = asyncio.create_task(updater.context.engine.probe_plugin())
         await until(lambda: vllm.waiting)
         poll = asyncio.create_task(updater.monitor.look())
         await asyncio.sleep(0)
-        updater.pauses.engine_stopped()
-        updater.serving.engine_stopped("a restart")
+        SupervisedUpdater.engine_stopped(updater, "a restart")
         with pytest.raises(EngineGoneError, match=r"^the engine is being replaced$"):
             await call
         with pytest.raises(EngineGoneError, match="being replaced"):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from patchswarm.daemon.gateway import admission
+from patchswarm.daemon.gateway.core.events import Lost
 from patchswarm.daemon.gateway.proxy.router_stop import SECRET_HEADER, TAG_HEADER, tag_of
 
 PARTIAL = {"X-Patchswarm-Partial": "true"}
@@ -131,15 +132,14 @@ async def test_an_id_that_another_request_has_too_is_not_aborted(open_gateway, n
 async def test_a_restart_of_the_engine_preempts_after_its_drain(opened, engine):
     gateway = await opened()
     partial, plain = await start(gateway, engine, PARTIAL), await start(gateway, engine)
-    gateway.updater.serving.take_down("the config has changed")
-    await gateway.updater.context.gate.drain(0)
+    await gateway.updater.gate.take_down("the config has changed", 0)
     assert (outcome(await partial), outcome(await plain)) == (("abort", 1), "EngineUnavailable")
 
 
 async def test_tokens_of_doubtful_weights_are_never_returned(opened, engine):
     gateway = await opened()
     running = await start(gateway, engine, PARTIAL)
-    gateway.updater.serving.lose("its files were damaged")
+    gateway.updater.gate.dispatch(Lost("qwen", "its files were damaged"))
     assert outcome(await running) == "EngineUnavailable"
 
 

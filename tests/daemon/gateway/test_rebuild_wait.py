@@ -1,7 +1,6 @@
 """While a host that rebuilds on demand makes a version's files, the engine is left alone and the status says why."""
 
 import asyncio
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from patchswarm import AsyncClient, Client
 from patchswarm.daemon.client.calls import ApiCall
 from patchswarm.daemon.client.errors import ConnectionLostError
-from patchswarm.daemon.gateway.update.checks import sum_health
 from patchswarm.daemon.gateway.update.group_lease import Group
 
 
@@ -74,19 +72,3 @@ async def test_only_a_rebuild_on_demand_may_outlast_the_clients_time_limit(local
     finally:
         node.rebuilt.set()
     assert (await holding, node.log.count("rebuilding qwen 1")) == (1, 1)
-
-
-def test_only_a_mismatch_that_a_reload_does_not_cure_rules_out_the_sums_for_a_while():
-    now, withdrawn = [0.0], []
-    serving = SimpleNamespace(model=SimpleNamespace(target=None), distrust=lambda _target, why: withdrawn.append(why))
-    health = sum_health.SumHealth(SimpleNamespace(relative_problem=""), serving, lambda: now[0])
-    health.mismatch("pass", "one")
-    health.passed("pass")
-    health.mismatch("pass", "two")
-    assert health.problem() == ""
-    health.passed("delta")  # it proves only the elements that it changes
-    health.mismatch("pass", "three")
-    assert health.problem().endswith("a reload did not help: three")
-    assert withdrawn == ["one", "two", "three"]
-    now[0] = sum_health.RETRY_S
-    assert health.problem() == ""

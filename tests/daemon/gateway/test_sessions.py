@@ -105,7 +105,7 @@ async def test_sessions_begin_again_when_their_history_is_broken(serve, engine, 
     await gateway.update(5, epoch=2)
     assert await gateway.turn("a") == 4
     doubt = Doubt(id="d", first=(2, 4), last=(2, 4), at=0, reason="wrong bytes")
-    gateway.updater.serving.model.doubts.heard("another host", [doubt])
+    gateway.updater.context.model.doubts.heard("another host", [doubt])
     assert await gateway.turn("a") == 5
 
     await gateway.update(6, epoch=2)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from patchswarm.daemon.gateway.update.state_machine import MOVING, TRANSITIONS, Event, Machine, State
+from patchswarm.daemon.compat.gateway import Machine
+from patchswarm.daemon.gateway.core.transitions import MOVING, TRANSITIONS, Event, State
 
 
 def test_every_state_and_every_event_is_in_the_table():

@@ -108,7 +108,7 @@ async def test_the_first_update_after_a_restart_drains_nothing(local, node, sgla
 async def test_a_pause_that_a_killed_gateway_left_is_ended_even_if_the_weights_are_unknown(open_gateway, sglang):
     sglang.label, sglang.paused = "7", True
     gateway = await open_gateway(sglang)
-    await gateway.until(lambda now: not gateway.updater.serving.engine_failure and len(now.reasons) == 1)
+    await gateway.until(lambda now: not gateway.updater.state.unavailable and len(now.reasons) == 1)
     assert (await gateway.generate()).status == 200
 
 

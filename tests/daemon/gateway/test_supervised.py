@@ -84,7 +84,7 @@ async def test_an_engine_that_loaded_something_else_is_reloaded_before_it_serves
     await host.publish(1)
     await host.start(weights(1) | {"q": checkpoint(2)["q"]})
     await host.hand_over()
-    assert "tensor 'q' differs" in host.updater.trouble
+    assert "tensor 'q' differs" in host.updater.state.trouble
     await host.holds.aclose()
     assert await host.methods_until(1) == ["full"]
 
@@ -95,7 +95,7 @@ async def test_an_engine_whose_lease_was_lost_is_reloaded(host):
     slots = host.member.node.replicas["qwen"].slots
     slots._book.void(host.lease.info.epoch, 1)
     await host.hand_over()
-    assert "voided" in host.updater.trouble
+    assert "voided" in host.updater.state.trouble
     assert await host.methods_until(1) == ["full"]
 
 

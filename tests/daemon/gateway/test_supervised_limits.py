@@ -16,11 +16,11 @@ async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stop
     host.vllm.silent_after = "Commit"
     await host.publish(2)
     await until(lambda: host.vllm.silent_after == "", 60)
-    assert host.updater.trouble == ""
+    assert host.updater.state.trouble == ""
     host.updater.limits.stall_s = 0.2
-    await until(lambda: "--stall-timeout" in host.updater.trouble, 60)
+    await until(lambda: "--stall-timeout" in host.updater.state.trouble, 60)
     host.updater.engine_stopped("it hangs")
-    await until(lambda: host.gateway.status().state == "error" and not host.updater.context.lock.locked(), 60)
+    await until(lambda: host.gateway.status().state == "error" and not host.updater.context.model_lock.locked(), 60)
     assert host.vllm.count("/resume") == 0
 
 
@@ -33,10 +33,10 @@ async def test_an_engine_that_cannot_generate_is_in_trouble_through_updates_unti
     hashed = asyncio.Event()
     monkeypatch.setattr(host.updater.slots, "repair_if_suspect", lambda _: hashed.wait())
     await host.publish(2)
-    await until(lambda: host.updater.attempts.target, 60)
-    assert host.updater.trouble == "CUDA error"
+    await until(lambda: host.updater.state.model.target, 60)
+    assert host.updater.state.trouble == "CUDA error"
     host.updater.engine_stopped("it serves nothing")
-    assert host.updater.serving.unhealthy == ""
+    assert host.updater.state.trouble == ""
 
 
 async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_cache(host):  # noqa: F811
@@ -64,12 +64,12 @@ async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, 
     grants = asyncio.Queue()
     monkeypatch.setattr(supervised, "_TURN_S", 0.05)
     monkeypatch.setattr(host.updater.turns, "wait", grants.get)
-    async with host.updater.context.lock:
+    async with host.updater.context.model_lock:
         outdated = asyncio.create_task(host.updater.wait_outdated())
         grants.put_nowait(None)
         await until(grants.empty)
         await asyncio.sleep(0.2)
-    async with host.updater.context.lock:
+    async with host.updater.context.model_lock:
         assert host.updater.served.version == 1
     monkeypatch.setattr(supervised, "_TURN_S", 60)
     grants.put_nowait(None)
@@ -84,7 +84,7 @@ async def test_an_update_that_has_waited_through_a_whole_restart_goes_on(host, m
     monkeypatch.setattr(host.updater.slots, "repair_if_suspect", lambda _: hashed.wait())
     await host.start(weights(1))
     await host.publish(2)
-    await until(lambda: host.updater.attempts.target, 60)
+    await until(lambda: host.updater.state.model.target, 60)
     host.updater.engine_stopped("it has crashed")
     await host.hand_over()
     hashed.set()

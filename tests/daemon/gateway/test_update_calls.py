@@ -6,6 +6,7 @@ import json
 import pytest
 
 from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.core.events import Confirmed, Followed, Stopped
 from patchswarm.daemon.gateway.proxy.trainer_numbers import TrainerNumbers
 from patchswarm.daemon.gateway.version_policy import Applied
 
@@ -76,15 +77,14 @@ async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gate
     await node.commit(1)
     gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=0.05)
     await gateway.at(1)
-    serving = gateway.updater.serving
 
     async def message():
         return (await gateway.ask("/update_weights", {"weight_dir": "step_2"})).json()["error"]["message"]
 
     assert "publishes to this stream" in await message()
-    serving.waiting = "version 2 needs a restart, and waits for its turn"
+    gateway.updater.notes.append(lambda: "version 2 needs a restart, and waits for its turn")
     assert "and waits for its turn; try again" in await message()
-    serving.engine_stopped("starting vllm on version 2")
+    gateway.updater.gate.dispatch(Stopped("starting vllm on version 2"))
     assert "starting vllm on version 2; try again" in await message()
 
 
@@ -114,8 +114,9 @@ async def test_without_the_option_a_label_changes_no_number(open_gateway, node, 
 
 def test_token_spans_are_renumbered_and_what_the_model_wrote_is_not():
     gate, start = AdmissionGate(), Applied(1, 7, "m", "step_0")
+    gate.dispatch(Followed("qwen"))
     for applied in start, Applied(1, 8, "m", "step_1"):
-        gate.apply("qwen", applied)
+        gate.dispatch(Confirmed("qwen", applied))
     numbers = TrainerNumbers(gate, "qwen")
 
     def rewritten(path, body):

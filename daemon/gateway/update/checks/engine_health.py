@@ -21,10 +21,10 @@ import time
 from typing import Any, Final
 
 from ....runtime.threads import first
+from ...core.events import Diagnosed
+from ...core.state import Fault
 from ...drivers.base import EngineError, EngineHungError, EngineRefusedError
 from ..context import UpdateContext
-from ..pause import PauseControl
-from ..serving import ServingState
 
 _PROBES: Final = 10
 """Probes within one stall limit."""
@@ -33,10 +33,10 @@ _PROMPT_S: Final = 5.0
 
 
 class EngineHealth:
-    """Keeps `serving.unhealthy` current, from the engine's /health and from a request for one token."""
+    """Diagnoses `Fault.UNHEALTHY`, from the engine's /health and from a request for one token."""
 
-    def __init__(self, context: UpdateContext, serving: ServingState, pauses: PauseControl) -> None:
-        self._context, self._engine, self._serving, self._pauses = context, context.engine, serving, pauses
+    def __init__(self, context: UpdateContext) -> None:
+        self._context, self._engine, self._state = context, context.engine, context.gate.state
         self._suspicion = asyncio.Event()
         self._judged = asyncio.Event()
         self._waiting = 0
@@ -48,7 +48,7 @@ class EngineHealth:
 
     async def diagnose(self) -> str:
         """After the engine has failed a request, return what is wrong with the engine, or "" if nothing is found."""
-        if not self._serving.unhealthy and self._may_probe:
+        if not self._state.why(Fault.UNHEALTHY) and self._may_probe:
             self.suspect()
             self._waiting += 1
             try:
@@ -56,39 +56,37 @@ class EngineHealth:
                     await asyncio.wait_for(self._judged.wait(), _PROMPT_S)
             finally:
                 self._waiting -= 1
-        return self._serving.unhealthy
+        return self._state.why(Fault.UNHEALTHY)
 
     async def run(self) -> None:
         """Probe the engine until cancelled."""
-        context, serving = self._context, self._serving
+        context = self._context
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(context.watch_s, context.limits.stall_s / _PROBES)):
                     await self._suspicion.wait()
-            is_suspect = self._suspicion.is_set() or bool(serving.unhealthy)
+            is_suspect = self._suspicion.is_set() or Fault.UNHEALTHY in self._state.faults
             if self._may_probe and (is_suspect or self._may_ask_health):
                 verdict = await first(self._probe(is_suspect=is_suspect), self._until_interrupted())
                 if verdict is not None and self._may_probe:
-                    serving.set_unhealthy(verdict)
-            if is_suspect or serving.unhealthy:  # otherwise a new suspicion still needs its token
+                    context.gate.dispatch(Diagnosed(Fault.UNHEALTHY, verdict))
+            if is_suspect or Fault.UNHEALTHY in self._state.faults:  # otherwise a new suspicion still needs its token
                 self._suspicion.clear()
                 self._judged.set()
                 self._judged = asyncio.Event()
 
     @property
     def _may_probe(self) -> bool:
-        update, serving = self._context.gate.update, self._serving
-        is_loading = (update is not None and not update.draining) or self._context.limits.loading_s
-        return not (is_loading or self._pauses.frozen or serving.suspended or serving.down)
+        return self._state.generates and not self._context.limits.loading_s
 
     @property
     def _may_ask_health(self) -> bool:
         is_busy = self._context.gate.active > self._waiting
-        return is_busy or self._engine.name != "sglang" or bool(self._serving.unhealthy)
+        return is_busy or self._engine.name != "sglang" or Fault.UNHEALTHY in self._state.faults
 
     async def _until_interrupted(self) -> None:
-        while self._may_probe:  # noqa: ASYNC110 -- five conditions, and no event for most
-            await asyncio.sleep(self._context.watch_s)
+        while self._may_probe:
+            await self._context.gate.wait(self._context.watch_s)
 
     async def _probe(self, *, is_suspect: bool) -> str | None:
         """Return what is wrong, "" if nothing is, or None if that remains unknown."""

@@ -1,52 +1,62 @@
-"""Collect the doubts of all hosts about their slots, and have the slots hashed when the engine differs from them.
-
-Invariant: after a mismatch between the engine and a slot, every host hashes its slots before the model is loaded from
-them again, because either side may be the damaged one. Only the reload after a failed delta goes ahead without that,
-if the gateway lacks the permission.
-
-Locking: this module takes no lock of its own, and its callers may hold the engine lock. `watch` is one task per stream,
-and can withdraw a version at any await of an update.
-"""
+"""Collect the doubts of all hosts about their slots, and keep every label clear of them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import replace
 from typing import Final
 
 import structlog
 
+from .....protocol.ids import digest
 from ....client.errors import ForbiddenError, LocalError
 from ....client.schemas import VersionInfo
+from ...core.events import Compared, Confirmed, Lost
 from ...errors import GroupNotReadyError
+from ...version_policy import identity
 from ..context import UpdateContext
 from ..follower import Follower
-from ..serving import ServingState
 
 _log: Final = structlog.get_logger(__name__)
 
 
 class SlotHealth:
-    """Tracks whether the files that the engine loads from can be trusted, on all of its hosts."""
+    """Judges the files that the engine loads from. It takes no lock, so it can withdraw a label during an update."""
 
-    def __init__(self, context: UpdateContext, serving: ServingState) -> None:
-        self._gate, self._group, self._watch_s = context.gate, context.group, context.watch_s
-        self._serving = serving
-        self.suspect = False
-        """Whether the slots must be hashed before the next load of the model."""
+    def __init__(self, context: UpdateContext) -> None:
+        self._context, self._gate, self._group = context, context.gate, context.group
         self._group.on_voided = self._voided
+
+    def label(
+        self, version: VersionInfo, path: str | None, doubts: frozenset[str] = frozenset(), *, by_delta: bool = False
+    ) -> None:
+        """Label a stream with a version that the engine has confirmed. `doubts` were known before it was loaded."""
+        follower, applied = self._context.followers[version.stream], identity(version)
+        if follower.target.adapter and doubts:  # a flush would have to drain the other streams' requests
+            applied = replace(applied, salt=digest(" ".join(sorted(doubts)).encode()).hex()[:8])
+        follower.doubts.clear(doubts)
+        self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta))
+        self.check_doubts()
+
+    def check_doubts(self) -> None:
+        """Forget weights that may descend from bytes that a daemon has found wrong."""
+        for stream, follower in self._context.followers.items():
+            if (applied := self._gate.applied(stream)) and (doubt := follower.doubts.against(applied)):
+                why = f"version {applied.version} is in doubt: {doubt.reason}"
+                self._gate.dispatch(Lost(stream, why, flush=not follower.target.adapter))
 
     async def watch(self, follower: Follower) -> None:
         """Poll the group's other hosts for doubts, until cancelled."""
-        while True:
+        while self._group.has_members:
             await self.ask_group(follower)
-            await asyncio.sleep(self._watch_s)
+            await asyncio.sleep(self._context.watch_s)
 
     async def ask_group(self, follower: Follower) -> None:
         """Fetch the doubts of the group's other hosts, and forget the weights that they concern."""
         for member, doubts in (await self._group.doubts(follower.target.stream)).items():
             follower.doubts.heard(member, doubts)
-        self._serving.check_doubts()
+        self.check_doubts()
 
     async def latest_doubts(self, follower: Follower) -> frozenset[str]:
         """Return all doubts so far. If a lease that is held now is released in good order, they do not concern it."""
@@ -55,16 +65,11 @@ class SlotHealth:
         await self.ask_group(follower)
         return follower.doubts.known()
 
-    def mismatch(self, why: str) -> None:
-        """Stop serving the model, whose weights differ from a slot, and suspect the slots too."""
-        self.suspect = True
-        self._serving.distrust(self._serving.model.target, why)
-
     async def repair_if_suspect(self, version: VersionInfo) -> None:
-        """Have suspect slots hashed and repaired. Raises GroupNotReadyError or LocalError."""
-        if self.suspect:
+        """Have the slots hashed and repaired after a mismatch with them. Raises GroupNotReadyError or LocalError."""
+        if "files" in self._gate.state.mismatches:
             await self._group.repair(version)
-            self.suspect = False
+            self._gate.dispatch(Compared("files"))
 
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
         """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
@@ -74,12 +79,12 @@ class SlotHealth:
         except (GroupNotReadyError, LocalError) as error:
             _log.warning("slots not hashed before the reload", version=version.version, reason=str(error))
             if not isinstance(error, ForbiddenError):  # without the permission, no later try would do better
-                self.suspect = True
+                self._gate.dispatch(Compared("files", f"the engine differs from version {version.version}"))
                 return True
         return bool(await self.latest_doubts(follower) - before)
 
     def _voided(self, stream: str, version: int) -> None:
         """Forget a version whose lease turns out to have been voided while the daemon could not be asked."""
-        for follower in self._serving.followers:
-            if follower.target.stream == stream and self._gate.applied(stream):
-                self._serving.distrust(follower.target, f"the files of version {version} changed while they were read")
+        if self._gate.applied(stream):
+            why = f"the files of version {version} changed while they were read"
+            self._gate.dispatch(Lost(stream, why, flush=True))

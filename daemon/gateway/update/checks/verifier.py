@@ -1,10 +1,10 @@
 """Compare an engine's parameters with the version that it serves, once per period and on request.
 
 Invariant: a slice compares the engine only with the version that it serves at that moment, and a difference withdraws
-that version before the engine lock is released. It reads the version's leased files or, on a host that rebuilds on
+that version before the model lock is released. It reads the version's leased files or, on a host that rebuilds on
 demand, its signed sums. It never has files rebuilt.
 
-Locking: the task `run` takes a lease, then the engine lock for each slice, so that updates run between slices. It gives
+Locking: the task `run` takes a lease, then the model lock for each slice, so that updates run between slices. It gives
 up the lease if the lock stays busy. `verify` takes the lock first, and holds it for the whole pass. A slice
 that uses the sums takes only the lock.
 """
@@ -24,16 +24,13 @@ from ....client.aio_client import AsyncLease
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Reply
+from ...core.events import Compared
 from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
 from ..context import UpdateContext
 from ..follower import Follower
 from ..group_lease import HOLD_WAIT_S
-from ..serving import ServingState
-from .monitor import EngineMonitor
-from .slot_health import SlotHealth
-from .sum_health import SumHealth
 from .verification import Verification
 
 _REBUILD_S: Final = 10.0
@@ -52,19 +49,9 @@ class _NotNowError(EngineError):
 class Verifier:
     """Runs the verification passes of one engine."""
 
-    def __init__(
-        self,
-        context: UpdateContext,
-        serving: ServingState,
-        slots: SlotHealth,
-        monitor: EngineMonitor,
-        period_s: float,
-        sums: SumHealth | None = None,
-    ) -> None:
-        self.schedule = Verification(period_s)
-        self._loader, self._gate, self._group, self._lock = context.loader, context.gate, context.group, context.lock
-        self._serving, self._slots, self._monitor = serving, slots, monitor
-        self._sums = sums or SumHealth(context.loader, serving)
+    def __init__(self, context: UpdateContext, period_s: float) -> None:
+        self.schedule, self._context, self._lock = Verification(period_s), context, context.model_lock
+        self._loader, self._gate, self._group = context.loader, context.gate, context.group
         self._by_sums = False
         """Whether the running pass uses the sums."""
         self._sliced_s = 0.0
@@ -120,8 +107,7 @@ class Verifier:
         With `checksums`, the results of a pass that matched have those too.
         Raises EngineUnavailableError if the parameters cannot be compared.
         """
-        follower = next((each for each in self._serving.followers if each.target.stream == stream), None)
-        if follower is None:
+        if (follower := self._context.followers.get(stream)) is None:
             raise EngineUnavailableError("cannot verify: the gateway follows no stream of the model's weights")
         async with self._lock:
             try:
@@ -228,7 +214,7 @@ class Verifier:
         has_files = any(each.path and self._serves(each) for each in follower.held)
         goes_on = bool(self.schedule.name) and not self._by_sums and time.monotonic() < self._sliced_s + _REBUILD_S
         by_files = (self._sums_failed and has_files) or (self._loader.took_values and (has_files or goes_on))
-        return self._sums.in_use(follower) and not by_files
+        return self._context.uses_sums(follower) and not by_files
 
     def _begin(self, *, by_sums: bool) -> None:
         self._by_sums = by_sums
@@ -240,13 +226,14 @@ class Verifier:
         mismatched = next((name for reply in replies for name in reply.mismatched), None)
         if mismatched is None:
             if self._by_sums and not self.schedule.name:
-                self._sums.passed("pass")
+                self._gate.dispatch(Compared("pass"))
         elif self._by_sums:
             why = f"tensor {mismatched!r} in the engine differs from the signed sums of version {version}"
-            self._sums.mismatch("pass", why)
+            self._gate.dispatch(Compared("pass", why))
             self.schedule.hurry()  # only a pass right after the reload tells wrong sums from a second fault
         else:
-            self._slots.mismatch(f"tensor {mismatched!r} in the engine differs from version {version}")
+            why = f"tensor {mismatched!r} in the engine differs from version {version}"
+            self._gate.dispatch(Compared("files", why))
 
     def _gives_way(self, follower: Follower) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
@@ -267,15 +254,15 @@ class Verifier:
         self._applied(follower)
         if version := next(filter(self._serves, follower.held), None):
             if version.path is None:
-                why = self._sums.problem() or "the last delta was absolute"
+                why = self._context.sums_problem() or "the last delta was absolute"
                 raise _NotNowError(f"version {version.version} has no files on this host, and {why}")
             return version
         raise _NotNowError("the engine serves no version that this host holds")
 
     def _is_sliced(self) -> bool:
-        return bool(self._monitor.workers) and all(worker.compares for worker in self._monitor.workers)
+        return bool(self._gate.state.workers) and all(worker.compares for worker in self._gate.state.workers)
 
     def _check_plugin(self) -> None:
         if not self._is_sliced():
             too_old = "the engine's plugin is too old to compare in slices"
-            raise _NotNowError(too_old if self._monitor.workers else NO_PLUGIN)
+            raise _NotNowError(too_old if self._gate.state.workers else NO_PLUGIN)

@@ -1,4 +1,4 @@
-"""Define the states and transitions of a weight update."""
+"""Define the states and transitions of one stream's update."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Event(StrEnum):
     RESUMED = "resumed"
     FAILED = "failed"
     ABANDONED = "abandoned"
-    """The gateway stops before the engine was paused."""
+    """The move is put off, or the gateway stops, before the engine was paused."""
 
 
 S, E = State, Event
@@ -53,22 +53,14 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     S.PAUSING: {E.PAUSED: S.LOADING, E.FAILED: S.ERROR, E.ABANDONED: S.IDLE},
     S.LOADING: {E.RETRY: S.LOADING, E.CONFIRMED: S.RESUMING, E.FAILED: S.ERROR},
     S.RESUMING: {E.RESUMED: S.IDLE, E.FAILED: S.ERROR},
-    S.ERROR: {E.ANNOUNCED: S.ERROR, E.COMMITTED: S.REBUILT, E.GONE: S.ERROR},
+    S.ERROR: {E.ANNOUNCED: S.ERROR, E.COMMITTED: S.REBUILT, E.GONE: S.IDLE},
 }
 """State, event: next state. What is not in the table cannot happen."""
 
 MOVING: Final = frozenset({State.PAUSING, State.LOADING, State.RESUMING})
 
 
-class Machine:
-    """Holds the current update state."""
-
-    def __init__(self) -> None:
-        self.state = State.IDLE
-
-    def take(self, event: Event) -> State:
-        """Go on. An event that the table does not have in this state is a bug of ours, and raises AssertionError."""
-        after = TRANSITIONS[self.state].get(event)
-        assert after is not None, f"{event} cannot happen while {self.state}"
-        self.state = after
-        return after
+def after(state: State, event: Event) -> State:
+    """Return the next state. An event that the table lacks is a bug of ours, and raises AssertionError."""
+    assert event in TRANSITIONS[state], f"{event} cannot happen while {state}"
+    return TRANSITIONS[state][event]

@@ -1,0 +1,210 @@
+"""Hold what the gateway knows of its engine, and derive from it what is served and whether the engine is paused.
+
+Anybody may read the state. Only `events` writes it.
+
+Invariant: a stream has a label only while the engine is known to hold those weights. A pause lasts until its holder
+ends it. An adapter's trouble stays with that adapter, while the model's reaches all, because they run on its weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
+from typing import Final, Literal, NamedTuple
+
+from ....protocol.backoff import doubled
+from ...client.schemas import VersionInfo
+from ...engines.plugin_protocol import Reply
+from ..version_policy import Applied
+from .transitions import MOVING, State
+
+RETRY_S: Final = 1.0
+MAX_RETRY_S: Final = 60.0
+
+Check = Literal["files", "delta", "pass"]
+"""What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass."""
+Holder = Literal["update", "trainer"]
+_BY_URGENCY: Final = ("loading", "resuming", "pausing", "error", "rebuilt", "fetching", "idle")
+
+
+class Fault(IntEnum):
+    """Why the engine gets no requests, in the order in which the causes are reported."""
+
+    BLOCKED = auto()
+    """A program that embeds the gate has blocked it."""
+    DOWN = auto()
+    """Its supervisor is replacing it. It is not polled, and requests may wait."""
+    NODE = auto()
+    """Another of its nodes is out of contact."""
+    OVERDUE = auto()
+    """A call has passed its time limit. The weights stay known, so a late answer costs no reload."""
+    UNCHECKED = auto()
+    """The last poll failed, or a request has cast doubt on its result."""
+    SUSPENDED = auto()
+    """Somebody else has paused it or put it to sleep. Only they may end that."""
+    PAUSED = auto()
+    """It has not confirmed a resume. Updates go on."""
+    UNHEALTHY = auto()
+    """It answers, but cannot generate. Updates go on."""
+
+
+STUCK: Final = (Fault.OVERDUE, Fault.PAUSED, Fault.UNHEALTHY)
+"""The faults under which running requests may never end."""
+
+
+class Finding(NamedTuple):
+    """A fault's cause, and when it was found."""
+
+    why: str
+    since_s: float
+
+
+class Pause(NamedTuple):
+    """For whom and how the engine is paused. `idle` and `keep_cache` are those of `Engine.pause`."""
+
+    holder: Holder | None
+    idle: bool = False
+    keep_cache: bool = False
+
+
+RUNNING: Final = Pause(None)
+
+
+@dataclass
+class Stream:
+    """One stream's weights in the engine, and its update."""
+
+    name: str
+    adapter: str = ""
+    applied: Applied | None = None
+    """The label of its responses."""
+    path: str | None = None
+    """What the engine should report: the path of the last full load."""
+    lost: str = ""
+    """Why its weights are unknown until the next load. It is empty for the engine's start-up weights."""
+    phase: State = State.IDLE
+    target: VersionInfo | None = None
+    """The version of the running attempt, or of the last one if that failed."""
+    files_reason: str = ""
+    """Why the running or last update needs files on a host that rebuilds on demand."""
+    awaits_files: bool = False
+    failure: Finding | None = None
+    """Why the last update failed, until one succeeds."""
+    failed_moves: int = 0
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
+    last_refused: tuple[VersionInfo, str] | None = None
+    """It outlasts the engine's process, so that the next one does not start on that version."""
+
+    def reasons(self, lag: str, *, is_blocked: bool) -> list[str]:
+        """Return this stream's own reasons for not being ready. `lag` is the daemon's part of them."""
+        why = lag if self.applied else "no weights confirmed yet" + (lag and f" ({lag})")
+        found = [f"stream {self.name}: {why}"] if why else []
+        if self.failure and (found or is_blocked or self.phase is State.ERROR):
+            found.append(f"the last update failed: {self.failure.why}")
+        if self.awaits_files and (found or is_blocked):
+            found.append("the files are being rebuilt")
+        return found
+
+
+@dataclass
+class GatewayState:
+    """One engine. Collections are replaced and never changed, so that a shallow copy shows what an event did."""
+
+    streams: Mapping[str, Stream] = field(default_factory=dict)
+    faults: Mapping[Fault, Finding] = field(default_factory=dict)
+    workers: tuple[Reply, ...] = ()
+    """How the workers last described themselves."""
+    holds: Mapping[Holder, Pause] = field(default_factory=dict)
+    """A trainer that holds RUNNING only keeps new requests waiting."""
+    draining: frozenset[str] = frozenset()
+    """The streams whose updates wait for running requests."""
+    confirmed: Pause | None = RUNNING
+    """The last pause or resume, or None if the engine has not confirmed it."""
+    stray_pause: Literal["", "inherited", "failed"] = "inherited"
+    """Why the engine may have a pause that nobody holds: from an earlier gateway, or from a call that acts late."""
+    unsalted: frozenset[str] = frozenset()
+    """The streams whose cached prefixes may be wrong or lack a version key."""
+    mismatches: frozenset[Check] = frozenset()
+    """The checks that have failed, and have not passed since."""
+    sums_fault: Finding | None = None
+    """Why the files are used instead of the signed sums."""
+    failed_starts: Mapping[str, str] = field(default_factory=dict)
+    """Why the engine did not start on a version of the model, by manifest."""
+
+    @property
+    def model(self) -> Stream:
+        """The stream of the model's own weights. It has no name if the gateway follows only adapters."""
+        return next((each for each in self.streams.values() if not each.adapter), None) or Stream("")
+
+    @property
+    def foremost(self) -> Stream:
+        """The stream whose update stands for all in the status."""
+        return min(self.streams.values(), key=lambda each: _BY_URGENCY.index(each.phase), default=None) or self.model
+
+    def why(self, *faults: Fault) -> str:
+        """Return the cause of the first of these faults that the engine has, or ""."""
+        return next((self.faults[each].why for each in faults if each in self.faults), "")
+
+    @property
+    def unavailable(self) -> str:
+        """Why the engine cannot be updated, or ""."""
+        return self.why(Fault.DOWN, Fault.NODE, Fault.OVERDUE, Fault.UNCHECKED, Fault.SUSPENDED)
+
+    @property
+    def blocked(self) -> str:
+        """Why no request is admitted, or ""."""
+        if (lost := self.model.lost) and not self.why(Fault.DOWN, Fault.NODE, Fault.SUSPENDED):
+            return f"{lost}; requests are refused until the weights are reloaded"
+        if not self.faults:
+            return ""
+        return self.why(Fault.BLOCKED) or f"the engine is not available: {self.why(min(self.faults))}"
+
+    @property
+    def trouble(self) -> str:
+        """Why nothing is served, unless a new engine process would be no help."""
+        if self.why(Fault.DOWN, Fault.SUSPENDED):
+            return ""
+        model = self.model
+        is_preparing = (model.awaits_files or (model.target and not model.failure)) and not self.unavailable
+        return self.why(*STUCK) or ("" if is_preparing or model.phase in MOVING else self.blocked)
+
+    @property
+    def frozen(self) -> bool:
+        """Whether a trainer wants the running requests stopped."""
+        return self.holds.get("trainer", RUNNING) != RUNNING
+
+    @property
+    def pause(self) -> Pause:
+        """How the engine should be paused. Stopped requests that an update has to drain run to their end first."""
+        return self.holds.get("update") or (RUNNING if self.draining else self.holds.get("trainer", RUNNING))
+
+    @property
+    def owed(self) -> Pause | None:
+        """The pause or resume that has to be sent, if any."""
+        return None if self.pause == self.confirmed or Fault.SUSPENDED in self.faults else self.pause
+
+    @property
+    def generates(self) -> bool:
+        """Whether nobody has stopped the engine, so that it can be expected to generate."""
+        return self.pause == self.confirmed == RUNNING and not self.why(Fault.DOWN, Fault.SUSPENDED)
+
+    def needs_flush(self, stream: str) -> bool:
+        """Return whether the prefix cache must be emptied before a stream's weights change."""
+        return bool(self.unsalted) and (stream in self.unsalted or not self.streams.get(stream, self.model).adapter)
+
+    def refusals(self, stream: str) -> Mapping[str, str]:
+        """Return why each version of a stream that must not be tried was refused, by manifest."""
+        found = self.streams[stream]
+        return found.refused if found.adapter else {**self.failed_starts, **found.refused}
+
+    def may_update(self, version: VersionInfo, now_s: float) -> bool:
+        """Return whether an attempt may begin. A failure delays only that version, and adapters follow the model."""
+        stream, model = self.streams[version.stream], self.model
+        awaits_model = model.lost or (model.target and not (model.applied or model.failure))
+        if self.unavailable or (stream.adapter and awaits_model):
+            return False
+        if stream.failure is None or stream.target is None or stream.target.manifest != version.manifest:
+            return True
+        return now_s >= stream.failure.since_s + doubled(RETRY_S, max(stream.failed_moves - 1, 0), MAX_RETRY_S)
