@@ -60,6 +60,7 @@ class AntiEntropy:
         self._pulls: dict[bytes, tuple[int, float]] = {}  # body digest -> (connection asked, when to ask another)
         self._missed: set[bytes] = set()  # bodies that a peer was asked for and did not send
         self._waiting: dict[bytes, set[int]] = {}  # body digest -> connections that asked for it too early
+        self._sourceless: dict[bytes, Header] = {}  # by its signed bytes, a header that no follower has sent yet
         self._taken: dict[int, int] = {}  # connection -> object bytes received since the last tick
         self._given: dict[int, int] = {}  # connection -> object bytes sent since the last tick
         self._differing: set[int] = set()  # connections whose set differed since the last tick
@@ -127,16 +128,18 @@ class AntiEntropy:
             if at % turns == 0 or peer.number in self._differing:
                 self._summarise(peer)
         self._differing.clear()
-        wanted = {header.digest for header in self.gossip.lacking() if self._follows(header.stream)}
+        wanted = {header.digest: header.stream for header in self.gossip.lacking() if self._follows(header.stream)}
+        self._sourceless = {data: header for data, header in self._sourceless.items() if header.digest in wanted}
         for name in [name for name in self._pulls if name not in wanted]:
             del self._pulls[name]
         overdue = [name for name in sorted(wanted) if self._pulls.get(name, (0, now_s))[1] <= now_s]
-        self._missed = (self._missed & wanted) | (self._pulls.keys() & set(overdue))
+        self._missed = (self._missed & wanted.keys()) | (self._pulls.keys() & set(overdue))
         if not ready:
             return
+        followers = {stream: [peer for peer in ready if peer.follows(stream)] for stream in set(wanted.values())}
         for name in overdue:
-            asked = self._pulls.get(name, (-1, 0.0))[0]
-            others = [peer for peer in ready if peer.number != asked] or ready
+            asked, sources = self._pulls.get(name, (-1, 0.0))[0], followers[wanted[name]] or ready
+            others = [peer for peer in sources if peer.number != asked] or sources
             # A random choice, so that two peers that both lack it are not asked in turn forever.
             self._pull(others[self._chance.randrange(len(others))], [name], now_s)
 
@@ -171,6 +174,8 @@ class AntiEntropy:
     def _take(self, peer: PeerState | None, kind: ObjectKind, data: bytes, now_s: float) -> None:
         new = self.gossip.learn(kind, data)
         if new is None:
+            if self._sourceless and data in self._sourceless:
+                self._spread(self._sourceless.pop(data), data, peer, now_s, is_new=False)
             return
         name = object_digest(data, type(new))
         if not isinstance(new, Beacon):
@@ -178,10 +183,7 @@ class AntiEntropy:
         sender = peer.number if peer else -1
         others = [other for other in self._peers.values() if other.number != sender and other.record is not None]
         if isinstance(new, Header):
-            for other in others:
-                self._send(other, Headers((data,)))
-            if peer is not None and self._follows(new.stream) and not self.gossip.knows(new.digest):
-                self._pull(peer, [new.digest], now_s)
+            self._spread(new, data, peer, now_s, is_new=True)
         elif isinstance(new, StreamRecord | Revocation | MirrorRecord | Beacon) or _is_shutdown(new):
             for other in others:
                 self._send(other, Object(kind, data))
@@ -199,6 +201,22 @@ class AntiEntropy:
             for early in self.gossip.take_early(new):
                 with contextlib.suppress(ProtocolError):
                     self._take(peer, ObjectKind.HEADER, early, now_s)
+
+    def _spread(self, header: Header, data: bytes, sender: PeerState | None, now_s: float, *, is_new: bool) -> None:
+        """Push a header and pull its body.
+
+        A follower pulls from the first follower that sends it the header. This node therefore tells followers only
+        once it has a source for the body itself.
+        """
+        follows = self._follows(header.stream)
+        has_source = sender is None or (follows and sender.follows(header.stream))
+        for peer in self._peers.values():
+            if peer is not sender and peer.record and (has_source if peer.follows(header.stream) else is_new):
+                self._send(peer, Headers((data,)))
+        if follows and not has_source:
+            self._sourceless[data] = header
+        elif follows and sender is not None and not self.gossip.knows(header.digest):
+            self._pull(sender, [header.digest], now_s)
 
     def _forget(self) -> None:
         """Drop the objects that the last one has superseded."""

@@ -31,7 +31,7 @@ class NodeTable(DigestSet):
         self.connected: frozenset[bytes] = frozenset()
         """Nodes whose records do not age out, so that a step of the clock cuts no connection."""
         self.moves = 0
-        """Counts nodes that appear, stop, restart, or change their site or addresses."""
+        """Counts nodes that appear, stop, restart, or change their site, their addresses or what they follow."""
 
     def tell_time(self, unix_s: int) -> None:
         """Set the wall-clock time, and drop the nodes whose membership or record has expired."""
@@ -111,5 +111,5 @@ class NodeTable(DigestSet):
             self.moves += 1
 
 
-def _placement(record: NodeRecord) -> tuple[str, tuple[str, ...], bool]:
-    return record.site, record.addresses, record.stopped
+def _placement(record: NodeRecord) -> tuple[str, tuple[str, ...], bool, tuple[str, ...]]:
+    return record.site, record.addresses, record.stopped, record.follow

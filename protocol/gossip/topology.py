@@ -5,6 +5,8 @@ within its site (to all members, or to the site relays and a few others), a rela
 other sites and to the publishers, and every node has a few neighbors on a global hash ring. Relays of sites that do
 not fit in a chunk assignment connect to some sites that do.
 
+Only a stream's followers pass it on, so they also form such a graph among themselves.
+
 An unlabeled node adopts the smallest label among itself and the unlabeled peers within a few milliseconds.
 """
 
@@ -12,11 +14,11 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from ..ids import digest
+from ..ids import digest, matches_stream
 from ..scheduler.relay_assignment import MAX_SITES, max_relays, relays_of
 from ..swarm.peer import PeerState
 from ..wire.manifest import NodeRecord
@@ -42,33 +44,68 @@ PREFIX: Final = "~"
 
 
 class Topology:
-    """One node's neighbors, recomputed when nodes appear, move, stop or first publish."""
+    """One node's neighbors, recomputed when nodes appear, move, stop or first publish, and when streams do."""
 
     def __init__(self, gossip: Gossip, me: bytes) -> None:
         self._gossip = gossip
         self._me = me
         self._moves = -1
         self._publishers: set[bytes] = set()
+        self._streams: dict[str, bool] = {}  # whether a patch of each is known
         self._wanted: set[bytes] = set()
 
     def wanted(self) -> AbstractSet[bytes]:
         """Return the IDs of the nodes that this one should be connected to."""
         publishers = self._gossip.publishers()
-        if self._moves != self._gossip.moves or self._publishers != publishers:
-            self._moves, self._publishers = self._gossip.moves, publishers
+        streams = {stream: bool(self._gossip.routes(stream)) for stream in self._gossip.streams}
+        if (self._moves, self._publishers, self._streams) != (self._gossip.moves, publishers, streams):
+            self._moves, self._publishers, self._streams = self._gossip.moves, publishers, streams
             nodes = self._gossip.nodes
-            self._wanted = wanted_links(self._gossip.running(), self._me, publishers)
+            self._wanted = self._links(self._gossip.running())
             if len(nodes) <= FULL_MESH or (self._me in nodes and not nodes[self._me].addresses):
                 # Keep dialing stopped nodes: when they return, they may be unable to dial this one.
-                self._wanted |= wanted_links(nodes, self._me, publishers)
+                self._wanted |= self._links(nodes)
         return self._wanted
+
+    def _links(self, nodes: Mapping[bytes, NodeRecord]) -> set[bytes]:
+        me = self._me
+        wanted = wanted_links(nodes, me, self._publishers)
+        if len(nodes) <= FULL_MESH:
+            return wanted
+        groups = {(frozenset(ids), self._streams[stream]) for stream, ids in _followers(nodes, self._streams).items()}
+        for ids, has_patch in groups:
+            if me not in ids or len(ids) == len(nodes):
+                continue
+            followers = {node: nodes[node] for node in ids}
+            # Only a patch names its publisher. Until one has arrived, the head is found by its issuing key.
+            heads = set() if has_patch else {node for node in ids if nodes[node].issuer_proof}
+            wanted |= _sparse_links(followers, me, self._publishers | heads)
+            if not any(nodes[node].addresses for node in wanted & ids):
+                dialable = {node: record for node, record in followers.items() if record.addresses or node == me}
+                wanted.update(_ring(dialable, me, FAR_LINKS))
+        return wanted - {me}
+
+
+def _followers(nodes: Mapping[bytes, NodeRecord], streams: Collection[str]) -> dict[str, list[bytes]]:
+    """Return the nodes that follow each stream."""
+    alike: defaultdict[tuple[str, ...], list[bytes]] = defaultdict(list)
+    for node, record in nodes.items():
+        alike[record.follow].append(node)
+    found: defaultdict[str, list[bytes]] = defaultdict(list)
+    for follow, ids in alike.items():
+        only_names = all(each in streams for each in follow)
+        for stream in follow if only_names else [each for each in streams if matches_stream(follow, each)]:
+            found[stream] += ids
+    return found
 
 
 def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: AbstractSet[bytes]) -> set[bytes]:
     """Return the IDs of the other nodes that `me` should be connected to."""
     others = set(nodes) - {me}
-    if len(others) < FULL_MESH or me not in nodes:
-        return others
+    return others if len(others) < FULL_MESH or me not in nodes else _sparse_links(nodes, me, publishers)
+
+
+def _sparse_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: AbstractSet[bytes]) -> set[bytes]:
     sites = by_site(nodes)
     mine = sites[nodes[me].site]
     relays = hubs_of(sites, nodes[me].site, publishers)
@@ -80,7 +117,7 @@ def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: Abstr
     if me in publishers:  # trainer nodes tell the head of their chunks
         wanted.update(publishers & mine.keys())
     if me in inside and takes_part:
-        wanted.update(publishers & others)
+        wanted.update(publishers & nodes.keys())
     if me in relays:
         for site in assigned if takes_part else _some(assigned, nodes[me].site, FAR_SITES):
             if site != nodes[me].site:

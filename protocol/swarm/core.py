@@ -6,8 +6,9 @@ The daemon or the simulator reports events (`peer_connected`, `receive`, `chunk_
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from ..errors import MessageError
@@ -77,7 +78,7 @@ _CHUNK_MESSAGES: Final = (Have, Request, Reject)
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings that are fixed while the node runs."""
+    """A node's settings. Only `follow` changes while it runs."""
 
     node_key: bytes
     ca_key: bytes
@@ -120,6 +121,7 @@ class Swarm:
         self._topology = Topology(self.gossip, self.node)
         self.scores = PeerScores()
         self._dialled: dict[int, str] = {}
+        self._unfollowed: set[str] = set()
         self._record = b""
         self._incarnation = b""
         self._next_number = 0
@@ -147,6 +149,27 @@ class Swarm:
         self._record = record
         self._incarnation = peek(record, NodeRecord).incarnation
         self.publish(ObjectKind.NODE, record, now_s)
+
+    def set_follow(self, follow: tuple[str, ...], now_s: float) -> None:
+        """Follow other streams from now on. The caller then announces a record that says so. Stored chunks stay."""
+        gossip, downloader = self.gossip, self.downloader
+        before = set(filter(self.follows, gossip.streams))
+        self.settings = replace(self.settings, follow=follow)
+        after = set(filter(self.follows, gossip.streams))
+        for stream in sorted(before - after):
+            downloader.planner.unfollow(stream)
+            for attempt in [each.attempt for each in downloader.inventory.patches.values() if each.stream == stream]:
+                downloader.inventory.forget(attempt)
+                downloader.plans.forget(attempt)
+        if self._unfollowed & after:
+            # A peer offers a chunk once, and never to a node that has had it. A new connection resets that.
+            self.disconnect("following a stream again", now_s)
+        self._unfollowed = (self._unfollowed & gossip.streams.keys() | before) - after
+        for held in (gossip.streams, gossip.openings, gossip.manifests, gossip.transitions):
+            for value in held.values():
+                if value.stream in after and value.stream not in before:
+                    with contextlib.suppress(MessageError):  # a patch that contradicts itself is left out
+                        downloader.learned(value, now_s)
 
     def publish(self, kind: ObjectKind, data: bytes, now_s: float) -> None:
         """Add a signed object created on this node or loaded from its catalog."""
@@ -266,7 +289,7 @@ class Swarm:
             self._effects.append(Send(peer.number, Object(*kind_and_data)))
             self._hangup(peer, "peers hold a newer record for this node ID")
             return
-        peer.record = record
+        peer.record = known if known.serial > record.serial else record
         self.presence.reached(peer.node)
         if peer.number in self._dialled:
             self._dialer.worked(self._dialled[peer.number], peer.node)
@@ -457,7 +480,9 @@ class Swarm:
                 self._check_own_record(value)
             for peer in self.peers.values():  # its site may have been found since its hello
                 if peer.node_key == value.node_key and peer.record and peer.record.incarnation == value.incarnation:
-                    peer.record = value
+                    before, peer.record = peer.record, value
+                    if before.follow != value.follow:
+                        self.downloader.inventory.follow_changed(peer)
         elif self.follows(value.stream):
             self.downloader.learned(value, self._now_s)
 

@@ -8,14 +8,25 @@ members that everyone is connected to, and every edge is a topology link.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator
+from dataclasses import dataclass
 from functools import cache
 
 from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
+from ..ids import matches_stream
 from ..scheduler.plans import HORIZON, Plans
 from ..scheduler.relay_assignment import LARGE_SITE_RELAYS
 from .patch_state import PatchState
+
+
+@dataclass(frozen=True, slots=True)
+class _Tree:
+    """The followers of one stream at this site."""
+
+    ring: list[bytes]  # in ring order; empty if no tree is used
+    positions: dict[bytes, int]  # each one's index in the ring
+    roots: list[bytes]
 
 
 class HaveFanout:
@@ -27,9 +38,7 @@ class HaveFanout:
         self._node = node
         self._site = ""
         self._moves = -1
-        self._ring: list[bytes] = []  # the site's members in ring order; empty if no tree is used
-        self._positions: dict[bytes, int] = {}  # each member's index in the ring
-        self._roots: list[bytes] = []
+        self._trees: dict[str, _Tree] = {}  # by stream
 
     def imported(self, patch: PatchState) -> int:
         """Return the bitmap of data chunks that this node encodes or imports. Others wait for its HAVEs of these."""
@@ -47,8 +56,10 @@ class HaveFanout:
             return False
         if (self._moves, self._site) != (self._gossip.moves, site):
             self._moves, self._site = self._gossip.moves, site
-            self._rebuild_ring(site)
-        return bool(self._ring)
+            self._trees.clear()
+        if patch.stream not in self._trees:
+            self._trees[patch.stream] = self._tree_of(patch.stream, site)
+        return bool(self._trees[patch.stream].ring)
 
     def allows_many_uploads(self, patch: PatchState, site: str) -> bool:
         """Whether many neighbors at `site` may download one chunk from this node at a time.
@@ -66,39 +77,43 @@ class HaveFanout:
         assert plans is not None
         plan, connected = plans[0], cache(self._plans.alive)  # lazy: half of the nodes are leaves and never need it
         relays = plan.active.relays if plan.active is not None else ()
-        roots = [root for root in self._roots if root not in relays] or self._roots  # relays upload enough already
+        tree = self._trees[patch.stream]
+        roots = [root for root in tree.roots if root not in relays] or tree.roots  # relays upload enough already
         found: dict[bytes, int] = {}
         for ordinal in iterate(lowest(new, HORIZON)):  # the delayed HAVE covers the rest
             root = roots[ordinal % len(roots)]
-            told = [*self._children(root, self._node, connected)]
+            told = [*self._children(tree, root, self._node, connected)]
             if plan.fetched >> ordinal & 1:  # imported here: the other relays need to know as well
-                told += [*relays, *([root] if root in connected() else self._children(root, root, connected))]
+                told += [*relays, *([root] if root in connected() else self._children(tree, root, root, connected))]
             for neighbor in told:
                 found[neighbor] = found.get(neighbor, 0) | 1 << ordinal
         return found
 
-    def _rebuild_ring(self, site: str) -> None:
-        sites = by_site(self._gossip.running())
+    def _tree_of(self, stream: str, site: str) -> _Tree:
+        running = self._gossip.running()
+        sites = by_site({node: record for node, record in running.items() if matches_stream(record.follow, stream)})
         members = sites[site]
         fits = len(members) > SMALL_SITE and self._node in members
-        self._ring = ring_of(members) if fits and all(record.addresses for record in members.values()) else []
-        self._positions = {member: place for place, member in enumerate(self._ring)}
-        self._roots = hubs_of(sites, site, self._gossip.publishers()) if self._ring else []
+        ring = ring_of(members) if fits and all(record.addresses for record in members.values()) else []
+        roots = hubs_of(sites, site, self._gossip.publishers()) if ring else []
+        return _Tree(ring, {member: place for place, member in enumerate(ring)}, roots)
 
-    def _children(self, root: bytes, node: bytes, connected: Callable[[], Container[bytes]]) -> Iterator[bytes]:
+    def _children(
+        self, tree: _Tree, root: bytes, node: bytes, connected: Callable[[], Container[bytes]]
+    ) -> Iterator[bytes]:
         """Yield a node's children in the tree of `root`.
 
         A child that is not connected is replaced by its own children.
         """
-        ring = self._ring
-        start = self._positions[root]
-        place = (self._positions[node] - start) % len(ring)
+        ring = tree.ring
+        start = tree.positions[root]
+        place = (tree.positions[node] - start) % len(ring)
         for child in children_of(place, len(ring)):
             neighbor = ring[(start + child) % len(ring)]
             if neighbor in connected():
                 yield neighbor
             else:
-                yield from self._children(root, neighbor, connected)
+                yield from self._children(tree, root, neighbor, connected)
 
 
 def children_of(place: int, size: int) -> Iterator[int]:

@@ -111,7 +111,7 @@ class IndexRelay:
         """
         site, told = self._site(), Counter[str]()
         for peer in self._peers.values():
-            if peer.record is None or peer.number == sender:
+            if not peer.follows(patch.stream) or peer.number == sender:
                 continue
             if peer.site != site:
                 if sender >= 0 or told[peer.site] == COPIES_PER_SITE:
@@ -133,7 +133,7 @@ class IndexRelay:
             if page.patch.transition is not None:
                 continue
             for peer in self._peers.values():
-                if peer.record is not None and peer.site != self._site() and not _knows(peer, page):
+                if peer.follows(page.patch.stream) and peer.site != self._site() and not _knows(peer, page):
                     self._emit(Send(peer.number, Page(page.signed)))
 
 

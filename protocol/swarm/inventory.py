@@ -261,9 +261,16 @@ class ChunkInventory:
     def advertise_to(self, peer: PeerState) -> None:
         """Send a new peer the HAVEs for all stored chunks, and the index pages of unfinished patches."""
         self.index_relay.send_earlier_pages(
-            peer, [patch for patch in self.patches.values() if patch.transition is None]
+            peer, [patch for patch in self.patches.values() if patch.transition is None and peer.follows(patch.stream)]
         )
         self._send_all(peer, {})
+
+    def follow_changed(self, peer: PeerState) -> None:
+        """Drop a peer's offers in the streams that it has left, and advertise those that it follows now."""
+        for patch in self.patches.values():
+            if not peer.follows(patch.stream):
+                peer.offers.forget(patch.attempt)
+        self.advertise_to(peer)
 
     def due_s(self) -> float:
         """Return when `send_haves` should be called next, or infinity."""
@@ -342,7 +349,7 @@ class ChunkInventory:
         offered = None if peer.score.is_penalized else peer.offers.of(attempt)
         data = new.data & ~offered.data if offered else new.data
         meta = new.meta & ~offered.meta if offered else new.meta
-        if data or meta:
+        if (data or meta) and peer.follows(self.patches[attempt].stream):
             messages = known.get((attempt, data, meta))
             if messages is None:
                 messages = known[attempt, data, meta] = _haves(attempt, ChunkSet(data, meta))

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
 from ..wire.messages import Reach
 from .availability import Availability
@@ -99,6 +100,10 @@ class PeerState:
     def speaks(self, revision: int) -> bool:
         """Whether the peer understands the messages of a protocol revision."""
         return self.record is not None and self.record.revision >= revision
+
+    def follows(self, stream: str) -> bool:
+        """Whether the peer follows a stream. Only then does it keep and pass on the stream's records and chunks."""
+        return self.record is not None and (self.record.follow == ("*",) or matches_stream(self.record.follow, stream))
 
     def has_room(self) -> bool:
         """Whether the peer's window has room for another request.

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from patchswarm.protocol.errors import ProtocolError
-from patchswarm.protocol.ids import digest
+from patchswarm.protocol.ids import digest, matches_stream
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.swarm.effects import (
@@ -63,7 +63,18 @@ class Wire:
 class Host:
     """One node: its core, its store, and a stand-in for the daemon."""
 
-    def __init__(self, world: World, name: str, site: str, *, dialable: bool, seeds: tuple[str, ...], uplink: float):
+    def __init__(
+        self,
+        world: World,
+        name: str,
+        site: str,
+        *,
+        dialable: bool,
+        seeds: tuple[str, ...],
+        uplink: float,
+        follow: tuple[str, ...] = ("*",),
+    ):
+        self.follow = follow
         self.world = world
         self.name = name
         self.site = site
@@ -93,7 +104,7 @@ class Host:
         self.wires: dict[int, Wire] = {}
         self.uplink_free_s = 0.0
         self.swarm = Swarm(
-            Settings(raw(self.key), raw(self.world.ca), self.site, self.seeds, ("*",), self.world.inflight_limit),
+            Settings(raw(self.key), raw(self.world.ca), self.site, self.seeds, self.follow, self.world.inflight_limit),
             self.store.__contains__,
             random.Random(f"{self.world.seed} {self.name} {self.lives}"),
         )
@@ -108,6 +119,12 @@ class Host:
         for wire in list(self.wires.values()):
             self.world.cut(wire)
 
+    def set_follow(self, *follow: str) -> None:
+        self.follow = follow
+        self.swarm.set_follow(follow, self.world.now_s)
+        self._announce()
+        self.act()
+
     def _announce(self) -> None:
         self.serial += 1
         record = node_record(
@@ -118,6 +135,7 @@ class Host:
             addresses=(self.address,) if self.address else (),
             incarnation=self.lives.to_bytes(16, "big"),
             revision=self.world.revision,
+            follow=self.follow,
             **self.record_fields,
         )
         self.swarm.announce(record, self.world.now_s)
@@ -307,9 +325,10 @@ class World:
         dialable: bool = True,
         seeds: tuple[str, ...] = ("head:1",),
         uplink: float = 10e6,
+        follow: tuple[str, ...] = ("*",),
     ) -> Host:
         """A host that starts now. `uplink` is in bytes per second."""
-        host = Host(self, name, site, dialable=dialable, seeds=seeds, uplink=uplink)
+        host = Host(self, name, site, dialable=dialable, seeds=seeds, uplink=uplink, follow=follow)
         self.hosts[name] = self.by_node[host.node] = host
         return host
 
@@ -325,7 +344,9 @@ class World:
         """Return the next version, unannounced, with the chunk assignment that the head would compute."""
         last = after or (self._versions[-1] if self._versions else None)
         number = number or (last.manifest.version + 1 if last else 1)
-        roster = assign_relays(head.swarm.gossip.nodes, head.node)
+        nodes = head.swarm.gossip.nodes
+        followers = {node: each for node, each in nodes.items() if matches_stream(each.follow, self.publisher.stream)}
+        roster = assign_relays(followers, head.node)
         options.setdefault("source", last.digest if last else b"")
         return self.publisher.version(number, node=head.node, roster=roster, page=self.page, **options)
 

@@ -5,6 +5,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from support.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.state import Gossip
@@ -156,6 +157,21 @@ def test_all_that_a_roster_names_have_a_link_to_its_seed_and_its_mates_one_to_th
             assert len(entry.borders) == ORIGIN_SITE_RELAYS
             mates = {node for node in nodes if nodes[node].site == "site 0"} - {seed}
             assert all(set(entry.borders) <= wanted[mate] | {mate} for mate in mates)
+
+
+@pytest.mark.parametrize("streams", [4, 20])
+def test_the_followers_of_a_stream_reach_each_other_without_other_nodes(streams):
+    gossip, chance = Gossip(bytes(32)), random.Random(1)
+    gossip.streams = dict.fromkeys(map(str, range(streams)))
+    for node, record in fleet([50] * 6).items():
+        gossip.nodes[node] = replace(record, follow=(str(chance.randrange(streams)),))
+    linked = {node: set() for node, record in gossip.nodes.items() if record.follow == ("0",)}
+    for me, mine in linked.items():
+        for other in Topology(gossip, me).wanted() & linked.keys():
+            if gossip.nodes[other].addresses:
+                mine.add(other)
+                linked[other].add(me)
+    assert reachable(linked, min(linked)) == set(linked)
 
 
 def test_a_node_that_nobody_heard_of_yet_wants_everyone():

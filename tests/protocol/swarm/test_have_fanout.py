@@ -28,7 +28,7 @@ def test_every_position_of_a_ring_has_one_parent(size):
 class Site:
     """Site "a" of a fleet whose head is elsewhere: the `HaveFanout` and the plan of each of its members."""
 
-    def __init__(self, members, *, home="home", behind_nat=0):
+    def __init__(self, members, *, home="home", behind_nat=0, strangers=0):
         self.members = [digest(b"%d" % number) for number in range(members)]
         sites = {ORIGIN: home, digest(b"elsewhere"): "b"} | dict.fromkeys(self.members, "a")
         self.nodes = {
@@ -37,6 +37,8 @@ class Site:
         for node in self.members[:behind_nat]:
             self.nodes[node] = NodeRecord(bytes(32), bytes(16), 1, "a", (), (), b"")
         opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=assign_relays(self.nodes, ORIGIN))
+        for number in range(strangers):
+            self.nodes[digest(b"x%d" % number)] = NodeRecord(bytes(32), bytes(16), 1, "a", ("x:1",), (), b"", follow=())
         self.patch = SimpleNamespace(
             stream="s", attempt=bytes(16), opening=opening, transition=None, named=(1 << CHUNKS) - 1, named_meta=0
         )
@@ -94,6 +96,12 @@ def test_a_chunk_reaches_everyone_over_existing_connections(large, ordinal, brin
     assert len(words) < 1.5 * len(large.members)
     wanted = {node: wanted_links(large.nodes, node, {ORIGIN}) for node in large.members}
     assert all(neighbor in wanted[node] or node in wanted[neighbor] for node, neighbor in words)
+
+
+def test_the_tree_leaves_out_the_hosts_of_other_streams():
+    site = Site(30, strangers=30)
+    heard, _ = site.spread(0, site.plans[site.members[0]].assignment.relays[0], site.nodes.keys() - site.members)
+    assert heard == set(site.members)
 
 
 def test_no_member_forwards_much_more_than_the_others(large):

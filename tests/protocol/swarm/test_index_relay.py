@@ -26,7 +26,7 @@ def peers():
     found = {}
     for number, site in enumerate(SITES):
         found[number] = PeerState(number, bytes(32), digest(bytes([number])), True, 0.0, 0.0)
-        found[number].record = SimpleNamespace(site=site)
+        found[number].record = SimpleNamespace(site=site, follow=("*",))
     return found
 
 

@@ -87,7 +87,7 @@ def fanout(publisher, advertised):
         gossip.learn(*publisher.record())
         peers = {number: PeerState(number, bytes(32), node, True, 0.0, 0.0) for number, (node, _) in nodes.items()}
         for number, (_, site) in nodes.items():
-            peers[number].record = SimpleNamespace(site=site)
+            peers[number].record = SimpleNamespace(site=site, follow=("*",))
 
         def emit(effect):
             if isinstance(effect, Send) and isinstance(effect.message, Have):
