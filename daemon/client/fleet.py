@@ -44,7 +44,7 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     site: str
     role: str
-    """"rollout", "publisher", or "worker" for the other hosts of a multi-host engine."""
+    """"rollout", "publisher", or "worker" for a host that stores the stream and needs no gateway for it."""
     online: bool
     source: str
     """"report"; "record" if only its gossiped committed version is known; "pending" until its first report."""
@@ -128,10 +128,14 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     streams: dict[str, ServedVersion | None] = {}
     problem: str = ""
     """Why the gateway is not ready; empty if it is."""
+    problems: dict[str, str] = {}
+    """Replaces `problem` for these streams. An empty text says that the stream is ready."""
     refusals: dict[str, str] = {}
     """By stream, why the newest version cannot be loaded. The gateway may still be ready with an older one."""
     worker: bool = False
     """This host is part of an engine whose gateway runs elsewhere."""
+    holds: list[StreamName] = []
+    """The streams that such a `worker` needs on this host."""
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0
     listen: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """IP:PORT at which this host's daemon reaches it, for tunnels. By default that of a wildcard or loopback `url`."""

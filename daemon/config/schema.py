@@ -175,16 +175,20 @@ class Storage(Section, frozen=True):
 class Streams(Section, frozen=True):
     """Which streams this node follows."""
 
-    follow: Annotated[tuple[str, ...], _doc("Stream names or globs such as 'qwen-*'; '!NAME' excludes a stream.")] = (
-        "*",
-    )
+    follow: Annotated[
+        tuple[str, ...],
+        _doc(
+            "Stream names or globs such as 'qwen-*'; '!NAME' excludes a stream. "
+            "With [], the node follows the streams that its gateways serve."
+        ),
+    ] = ("*",)
 
     def __post_init__(self) -> None:
         for name in self.follow:
             _check_stream(name, check_stream_pattern)
 
     def follows(self, stream: str) -> bool:
-        """Whether `stream` is wanted here."""
+        """Whether the list selects `stream`."""
         return matches_stream(self.follow, stream)
 
 

@@ -305,6 +305,11 @@ class SwarmDriver:
             wait_s = self.renewal.said_s + self.record_lag_s - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._announce_record)
 
+    def set_follow(self, follow: tuple[str, ...]) -> None:
+        """Follow and advertise other streams. The replicas of those that are left out must have stopped."""
+        self.swarm.set_follow(follow, self._now())
+        self._announce_record()
+
     def unfollow(self, stream: str) -> None:
         """Stop fetching a stream and advertising a version of it."""
         self.swarm.downloader.planner.unfollow(stream)

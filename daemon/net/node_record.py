@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import secrets
 import time
 from typing import Final
@@ -110,9 +111,7 @@ class OwnRecord:
             more_heads=heads[_MAX_HEADS:],
             stopped=self.stopped,
             issuer_proof=self._issuer_proof,
-            follow=self.follow
-            if len(self.follow) <= _MAX_GLOBS and all(len(each) <= MAX_LABEL for each in self.follow)
-            else ("*",),
+            follow=_fitted(self.follow),
             seeding=self.seeding,
             routing=self.routing,
             controllers=self.controllers,
@@ -122,6 +121,15 @@ class OwnRecord:
             started_ms=self.started_ms,
         )
         return sign(record, own.node_key)
+
+
+def _fitted(follow: tuple[str, ...]) -> tuple[str, ...]:
+    """Return globs that fit in a record and match all that `follow` does. Many adapters become their prefixes."""
+    if len(follow) <= _MAX_GLOBS and all(len(each) <= MAX_LABEL for each in follow):
+        return follow
+    starts = [re.split(r"[*?\[]", each)[0] for each in follow if not each.startswith("!")] or [""]
+    ever_shorter = ({f"{start[:length]}*" for start in starts} for length in reversed(range(MAX_LABEL)))
+    return tuple(sorted(next(globs for globs in ever_shorter if len(globs) <= _MAX_GLOBS)))
 
 
 def _serial_after(serial: int) -> int:

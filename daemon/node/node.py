@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
@@ -63,6 +64,7 @@ from ..replica.upkeep.retention import Retention
 from ..replica.upkeep.scrubber import Scrubber
 from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
+from ..service import served_streams
 from ..service.fleet_service import FleetService
 from ..service.node_service import NodeService
 from ..service.patch_info import PatchInspector
@@ -160,6 +162,8 @@ class Node:
         self.unusable: dict[str, str] = {}
         """Why each stream whose slots could not be opened failed."""
         self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
+        if not config.streams.follow:
+            self.driver.swarm.set_follow(served_streams.load(chunks.parent), time.monotonic())
         context = PublishContext(
             self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads, lambda: self.config
         )
@@ -178,7 +182,7 @@ class Node:
                 config.mirror,
                 context,
                 self._key,
-                follows=config.streams.follows,
+                follows=self.driver.swarm.follows,
                 owns=self.publisher.owns,
                 report=self._report,
             )
@@ -197,7 +201,7 @@ class Node:
             self.replicas,
             self.upkeeps,
             self.publisher,
-            config.streams.follows,
+            self.driver.swarm.follows,
             lives,
             metrics,
             PatchInspector(self.driver, store),
@@ -211,7 +215,7 @@ class Node:
         self._history = History(self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up)
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
-        self.service.hosts = hosts
+        self.service.hosts, self._served = hosts, hosts.served
         self._routing, self._gateway_problems, self._run_fleet = hosts.routing, hosts.problems, hosts.run
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
@@ -242,6 +246,8 @@ class Node:
             self._tasks.create_task(self._chores.retaining())
             self._tasks.create_task(self._chores.scrubbing())
             self._tasks.create_task(self._lifecycle.run())
+            if not self.config.streams.follow:
+                self._tasks.create_task(self._lifecycle.follow_served(self._served))
             self._tasks.create_task(self._trainer.run())
             self._tasks.create_task(self._routing.run())
             self._tasks.create_task(self._run_fleet())
@@ -410,9 +416,9 @@ class Node:
                 self._store.remove(name)
 
     def follow(self, stream: str) -> None:
-        """Start a stream's replica if the configuration asks for it. A failure is reported and retried."""
+        """Start a stream's replica if the node follows it. A failure is reported and retried."""
         cause = self.unusable.pop(stream, None)
-        if not self.config.streams.follows(stream) or stream in self._lifecycle.freeing:
+        if not self.driver.swarm.follows(stream) or stream in self._lifecycle.freeing:
             return
         try:
             self.replica(stream).head_moved()

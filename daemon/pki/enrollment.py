@@ -243,13 +243,14 @@ async def join(
     told: Callable[[str], object] = lambda _step: None,
     proxy: str = "",
     no_proxy: tuple[str, ...] = (),
+    streams: Mapping[str, object] | None = None,
 ) -> Joined:
     """Enroll with a token and write the new home. Raises DaemonError, and then leaves no files.
 
     `addresses` are issuers to try before those in the token. `listen` None means every interface on the default port.
-    Without `advertise`, a wildcard is advertised as the local address that reached the issuer. `storage` and `local`
-    are config sections. `told` receives progress messages. `proxy` and `no_proxy` are the keys of `[node]`; a host with
-    a proxy only dials out unless `listen`, `advertise` or `no_proxy` is given.
+    Without `advertise`, a wildcard is advertised as the local address that reached the issuer. `storage`, `local` and
+    `streams` are config sections. `told` receives progress messages. `proxy` and `no_proxy` are the keys of `[node]`; a
+    host with a proxy only dials out unless `listen`, `advertise` or `no_proxy` is given.
     """
     try:
         token = decode_token(text)
@@ -262,7 +263,7 @@ async def join(
         node["listen"] = listen or ""
     if advertise:
         node["advertise"] = advertise
-    settings = {"node": node, "storage": storage or {}, "local": local or {}}
+    settings = {"node": node, "storage": storage or {}, "local": local or {}, "streams": streams or {}}
     node_key = Ed25519PrivateKey.generate()
     public_key = node_key.public_key().public_bytes_raw()
     with home.making():

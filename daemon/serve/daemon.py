@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
+import secrets
 import sys
 import time
 from pathlib import Path
@@ -15,6 +17,7 @@ from ...protocol.backoff import doubled
 from ...storage.slots.disk.state import STATE_NAME
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
+from ..client.fleet import Registration
 from ..config.home import Home
 from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError
@@ -117,6 +120,15 @@ class DaemonSupervisor:
         except LocalError:
             return False
         return True
+
+
+async def keep_following(client: AsyncClient, streams: list[str]) -> None:
+    """Tell the daemon of an engine's other node which streams it needs, until cancelled. No gateway there does."""
+    name = f"node-{secrets.token_hex(8)}"
+    while True:
+        with contextlib.suppress(LocalError):  # the daemon is restarting, or is of a release that follows a fixed list
+            await client.register_gateway(name, Registration(worker=True, holds=streams))
+        await asyncio.sleep(_POLL_S)
 
 
 def tell_of_foreign_daemon(stream: str, base: Path | Repository | None) -> None:

@@ -40,6 +40,7 @@ from .control_rights import ControlRights
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
+from .served_streams import ServedStreams
 
 _FIRST_ROUND_S: Final = 2.0
 """How long the first query of a stream waits for all hosts to answer."""
@@ -72,6 +73,7 @@ class FleetService:
         self._is_head = identity.publisher_key is not None
         host = config.addresses[0].rpartition(":")[0] if config.addresses else socket.gethostname()
         self._gateways = GatewayRegistry(host, self._since_commit_ms)
+        self.served = ServedStreams()
         self._publishes: dict[str, tuple[Order, int]] = {}
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
@@ -101,7 +103,9 @@ class FleetService:
 
     def register(self, name: str, registration: Registration | None) -> None:
         """Register a local gateway, or remove it with None. Raises InvalidRequestError."""
-        for stream in self._gateways.put(name, registration):
+        before, affected = self.served.latest(), self._gateways.put(name, registration)
+        self.served.put(name, registration)
+        for stream in affected if self.served.latest() == before else {*affected, *self._replicas}:
             self.changed(stream)
         self._driver.set_engines(self._gateways.engines())
         self.routing.wake()
@@ -137,7 +141,7 @@ class FleetService:
         elif not (gateways or self._driver.swarm.follows(stream)):
             return StreamReport(stream, Role.NONE)
         else:
-            role = Role.WORKER if self._gateways.has_worker() and not gateways else Role.ROLLOUT
+            role = Role.ROLLOUT if gateways or self._expects_gateway(stream) else Role.WORKER
         current = replica.newest() if replica else None
         committed = current.order if current else None
         failure = replica.failures.last if replica and committed != self._latest(stream) else None
@@ -153,6 +157,15 @@ class FleetService:
         download_ms = _ms(downloaded - moments.get("announced", min(moments.values())))
         rebuild_ms = _ms(moments["committed"] - downloaded)
         return StreamReport(stream, role, committed, gateways, problem, None, download_ms, rebuild_ms)
+
+    def _expects_gateway(self, stream: str) -> bool:
+        """Return whether a gateway for the stream is missing here, or else this host has another job."""
+        if self._gateways.has_worker():
+            return False
+        if served := self.served.latest():
+            return stream in served
+        own = self._gossip.nodes.get(self._driver.node)
+        return not (own and own.routing)
 
     def _moments(self, stream: str, version: Order | None) -> dict[str, float]:
         return next((each.moments for each in self._timelines.of(stream) if (each.epoch, each.version) == version), {})
@@ -194,6 +207,8 @@ class FleetService:
             epoch = latest[0] if latest else self._gossip.next_epoch(stream)
             routers = self._routers(stream)
             count = tally(hosts, (epoch, version), quorum, until, routers)
+            if until == "serving" and not count.met:
+                self._look_for_other_gateways(count.stragglers)
             left_s = deadline_s - time.monotonic()
             if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
@@ -258,6 +273,12 @@ class FleetService:
         self._tree.observe(stream, now_s)
         self._driver.flush()
         return self._tree.hosts(stream, self._driver.swarm.presence.online(), now_s)
+
+    def _look_for_other_gateways(self, hosts: list[HostState]) -> None:
+        """Observe the other streams of hosts without a gateway. Up to 0.3.0, they tell of those only when asked."""
+        idle = (host for host in hosts if host.source is Source.REPORT and not host.report.gateways)
+        for stream in {head.stream for host in idle for head in host.record.all_heads} & self._gossip.streams.keys():
+            self._tree.observe(stream, time.monotonic())
 
     def _is_first_round(self, hosts: list[HostState]) -> bool:
         is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S

@@ -65,7 +65,8 @@ class GatewayRegistry:
             if order and last and last.serving:  # a first load measures the engine's start, not an update
                 load_ms = last.load_ms if last.serving == order else self._since_commit_ms(stream, order)
             method = served.method if served else RESTART if registration.restarting else ""
-            streams[stream] = GatewayReport(url, order, shortened(registration.problem), method, load_ms)
+            problem = registration.problems.get(stream, registration.problem)
+            streams[stream] = GatewayReport(url, order, shortened(problem), method, load_ms)
         self._gateways[name] = _Gateway(
             self._clock() + registration.ttl_s,
             registration.worker,

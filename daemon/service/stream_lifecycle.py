@@ -1,8 +1,9 @@
-"""Free this node's storage of deleted and unfollowed streams, once no reader holds it."""
+"""Follow the streams that are served here, and free deleted and unfollowed ones once no reader holds them."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Iterator
 from typing import Final, Protocol
@@ -18,11 +19,13 @@ from ..admin.inventory import Inventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
 from ..config.schema import Config
+from ..errors import HomeError
 from ..publish.context import PublishContext
 from ..publish.restore_guard import is_catching_up
 from ..replica.replica import Replica
 from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
+from . import served_streams
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -37,7 +40,7 @@ class StreamHost(Protocol):
     unusable: dict[str, str]
 
     def follow(self, stream: str) -> None:
-        """Start a stream's replica if the configuration asks for it."""
+        """Start a stream's replica if the node follows it."""
 
     def is_busy(self, stream: str) -> bool:
         """Return whether a publish or a rebuild of an older version uses the stream."""
@@ -52,6 +55,7 @@ class StreamLifecycle:
     def __init__(self, host: StreamHost, context: PublishContext, pins: PinStore) -> None:
         self._host = host
         self._context = context
+        self._swarm = context.driver.swarm
         self._gossip = context.driver.swarm.gossip
         self._pins = pins
         self._inventory = Inventory(context.store.root.parent, host.config.storage.slot_dir)
@@ -59,7 +63,7 @@ class StreamLifecycle:
         self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
         self._blocked: dict[str, str] = {}
         self.freeing: set[str] = set()
-        """Streams whose files are being removed. No replica may start for them."""
+        """Streams whose files are being removed, or whose replica is stopping. No replica may start for them."""
 
     async def run(self) -> None:
         """Carry out deletions, also after a restart, and retry streams that could not be opened, until cancelled."""
@@ -73,6 +77,37 @@ class StreamLifecycle:
                 self._freed.pop(stream, None)
                 self._host.follow(stream)
             await asyncio.sleep(CHECK_S)
+
+    async def follow_served(self, served: served_streams.ServedStreams) -> None:
+        """Follow the streams that this host's engines use, until cancelled."""
+        saved = self._swarm.settings.follow
+        while True:
+            if new := served.live().difference(self._swarm.settings.follow):
+                _log.info("following served streams", streams=sorted(new))
+                self._context.driver.set_follow(tuple(sorted(new.union(self._swarm.settings.follow))))
+            for stream in served.abandoned(self._swarm.settings.follow):
+                await self._unfollow(stream)
+            if (follow := self._swarm.settings.follow) != saved:
+                with contextlib.suppress(HomeError, OSError):  # a full disk is reported elsewhere, and this is retried
+                    await finish(asyncio.to_thread(served_streams.save, self._inventory.home, follow))
+                    saved = follow
+            await asyncio.sleep(CHECK_S)
+
+    async def _unfollow(self, stream: str) -> None:
+        """Stop fetching a stream, unless a reader or a trainer still uses it. Its files stay."""
+        replica = self._host.replicas.get(stream)
+        is_used = self._host.is_busy(stream) or stream in self._swarm.downloader.planner.seeding
+        if is_used or stream in self.freeing or (replica and replica.slots.leases.count()):
+            return
+        self.freeing.add(stream)
+        try:
+            await self._host.stop_replica(stream)
+            self._context.driver.set_follow(tuple(each for each in self._swarm.settings.follow if each != stream))
+        finally:
+            self.freeing.discard(stream)
+        if replica:
+            remedy = f"'patchswarm stream free {stream}' deletes its files"
+            _log.info("no longer following a stream that is not served here", stream=stream, remedy=remedy)
 
     def problems(self) -> Iterator[str]:
         """Yield what an operator should know, one line each."""
@@ -96,20 +131,20 @@ class StreamLifecycle:
                     stream=name,
                     epoch=record.epoch if record else gossip.deleted[name],
                     version=latest.version if latest else None,
-                    followed=self._host.config.streams.follows(name),
+                    followed=self._swarm.follows(name),
                     stored=self._is_stored(name) or bool(self._inventory.of_stream(name)),
                     deleted=record is None,
                     only_copy=self._only_copy(copies, name) if record else "",
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
-        catching_up = is_catching_up(self._context.driver.swarm, self._inventory.home, self._started_s)
+        catching_up = is_catching_up(self._swarm, self._inventory.home, self._started_s)
         return ClusterStreams(
             streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
         )
 
     def _copies(self) -> Copies:
-        swarm = self._context.driver.swarm
+        swarm = self._swarm
         online, mirrored = swarm.presence.online().keys(), swarm.downloader.planner.mirrored
         return Copies(self._gossip, self._context.driver.node, self._inventory, online, mirrored)
 
@@ -121,10 +156,12 @@ class StreamLifecycle:
         """Delete this node's state of a stream that it does not follow; only with `force` if a version is lost."""
         if stream not in self._gossip.streams:
             raise UnknownStreamError(f"the cluster has no stream {stream!r}", remedy="see 'patchswarm stream list'")
-        if self._host.config.streams.follows(stream):
+        if self._swarm.follows(stream):
             raise InvalidRequestError(
                 f"this node follows {stream} and would download it again",
-                remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first',
+                remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first'
+                if self._host.config.streams.follow
+                else "it stops once this host serves only other streams",
             )
         if not force and (only_copy := self._only_copy(self._copies(), stream)):
             raise InvalidRequestError(f"{only_copy}, or pass --force (API: force)", remedy="")
@@ -164,7 +201,7 @@ class StreamLifecycle:
                 _log.info("stream freed", stream=stream)
             await asyncio.to_thread(self._pins.remove_stream, stream)
             await asyncio.to_thread(lambda: delete(self._inventory.of_stream(stream)))
-            if not self._host.config.streams.follows(stream):  # the swarm drops the chunks of a followed one
+            if not self._swarm.follows(stream):  # the swarm drops the chunks of a followed one
                 await asyncio.to_thread(delete_chunks, self._context.store, self._gossip.routes(stream), ())
             await asyncio.to_thread(self._context.store.free_spares)
         finally:

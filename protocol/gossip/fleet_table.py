@@ -8,6 +8,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from msgspec.structs import replace
+
+from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
 from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, gateway_id
 from .membership import said_at_s
@@ -139,6 +142,8 @@ class FleetTable:
             if entry and stream in entry.streams:
                 report, source, age_s = entry.streams[stream], Source.REPORT, now_s - entry.received_s
                 online = answers and (restarted or not record.stopped)
+                if report.role is Role.ROLLOUT and not report.gateways and _serves_others(record, entry, stream):
+                    report = replace(report, role=Role.WORKER)
             else:
                 online = (node in present or (entry is not None and not record.stopped)) and (answers or is_mixed)
                 source = Source.PENDING if record.revision and answers and online else Source.RECORD
@@ -146,7 +151,7 @@ class FleetTable:
                 age_s = max(self._gossip.members.unix_s - said_at_s(record), 0)
             if report.role is Role.NONE or (record.unlisted and not online):
                 continue
-            if (node in publishers or stream in record.seeding) and report.role is Role.ROLLOUT:
+            if (node in publishers or stream in record.seeding) and report.role is not Role.PUBLISHER:
                 report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)
             if node in heard_s:
                 age_s = now_s - heard_s[node]
@@ -168,8 +173,17 @@ class FleetTable:
         return routers
 
 
+def _serves_others(record: NodeRecord, entry: _Entry, stream: str) -> bool:
+    """Whether a host has an engine for another stream. Up to 0.3.0, such a host calls itself a rollout host in all."""
+    return any(each.stream != stream for each in record.engines) or any(
+        each.gateways for each in entry.streams.values()
+    )
+
+
 def _from_record(record: NodeRecord, stream: str, source: Source) -> StreamReport:
-    """A record does not say what a node follows. Assume that one without any version follows everything."""
+    """The first releases do not say what they follow. Assume that a node without any version follows everything."""
+    if not matches_stream(record.follow, stream):
+        return StreamReport(stream, Role.NONE)
     for head in record.all_heads:
         if head.stream == stream:
             return StreamReport(stream, Role.ROLLOUT, (head.epoch, head.version))

@@ -31,7 +31,7 @@ class Role(IntEnum):
     NONE = 0  # does not follow it
     ROLLOUT = 1
     PUBLISHER = 2
-    WORKER = 3  # part of a multi-host engine whose gateway is on another host
+    WORKER = 3  # needs no gateway for it: part of a multi-host engine, a router, or a host that serves other streams
 
 
 class GatewayReport(msgspec.Struct, frozen=True, array_like=True):

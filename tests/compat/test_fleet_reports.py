@@ -3,9 +3,10 @@
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
-from support.released import released_command
+from support.released import FOURTH, THIRD, released_command
 
 from patchswarm.daemon.client.errors import BarrierTimeoutError
+from patchswarm.daemon.client.fleet import Registration, ServedVersion
 
 
 @pytest.mark.timeout(600)
@@ -25,3 +26,24 @@ def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
         old.kill()
         with pytest.raises(BarrierTimeoutError, match="0 of 0 hosts"):
             client.wait_fleet("qwen", 3, until="committed", timeout_s=1)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [THIRD, FOURTH])
+@pytest.mark.parametrize("old", ["head", "llama"])
+def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, release, old):
+    """Each host is named after the stream that it serves. That of llama follows both streams."""
+    programs = {"head": CURRENT, "llama": CURRENT, old: released_command(release)}
+    with Fleet(root) as fleet:
+        for name, program in programs.items():
+            add(fleet, name, program).start()
+        add(fleet, "qwen", CURRENT, streams={"follow": []}).start()
+        client, step = fleet.head.client, next(checkpoints(tmp_path))
+        for stream in "qwen", "llama":
+            client.publish(step, stream=stream)
+            served = {stream: ServedVersion(epoch=1, version=1)}
+            fleet.nodes[stream].client.register_gateway("g", Registration(streams=served, ttl_s=600))
+        client.wait_fleet("qwen", hosts=2, until="committed")
+        assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
+        assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]

@@ -153,6 +153,7 @@ def enroll(
     model_bytes: int,
     quiet: bool,
     rebuild: str | None = None,
+    streams: dict[str, object] | None = None,
 ) -> tuple[bytes, Config]:
     """Make a home with the options of `join`. Returns the node's ID and configuration."""
     import asyncio
@@ -172,6 +173,7 @@ def enroll(
             advertise=advertise,
             storage=storage,
             local=_local(socket),
+            streams=streams,
             addresses=address,
             told=told,
             proxy=proxy,

@@ -26,7 +26,7 @@ def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> Non
     """List the version that each host has committed and serves.
 
     An engine on several nodes is one line, that of its first node. Another node is listed only while it has a problem
-    of its own, and always with --json.
+    of its own, and always with --json. The same holds for a router's node, and for a host that serves other streams.
     """
     status = client_of(home, socket).fleet(stream)
     if as_json:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from ...gateway.server import GatewayConfig
     from ...serve.engine_command import EngineCommand
     from ...serve.main import GroupSettings
+    from ...serve.nodes.ranks import GroupKey
 
 _JOIN_WAIT_S: Final = 120.0
 _HUNG_STALLS: Final = 12
@@ -151,6 +152,7 @@ def serve(
     from ...serve.base import parse as parse_base
     from ...serve.engine import EngineSettings
     from ...serve.engine_command import HOST, EngineCommand
+    from ...serve.nodes.ranks import GroupKey
     from ...telemetry import logs
 
     if not gateway_listen:
@@ -186,6 +188,8 @@ def serve(
                 f"{home.root}: the nodes of an engine need a home whose keys they can read",
                 remedy="give --join TOKEN, or run as the home's owner",
             )
+    token = setup.read_token(token) if token and not home.is_initialised() else token
+    key = GroupKey.of(token, has_joined=home.is_initialised()) if nodes.count > 1 else None
     logs.configure(config.log.level, "json" if as_json else config.log.format)
     _report_support(command)
 
@@ -193,14 +197,14 @@ def serve(
         _check_joined(home, config, token, joining)
     elif token:
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
-        _join(home, setup.read_token(token), socket, joining, as_json=as_json)
+        _join(home, token, socket, joining, early.streams, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
         raise HomeError(f"{home.root}: this host has not joined", remedy="give --join TOKEN, or $PATCHSWARM_JOIN_TOKEN")
     daemon = socket.expanduser().absolute() if socket else config.local.socket
     is_ours = home.is_initialised() and daemon == config.local.socket and os.access(home.root, os.W_OK)
     settings = gateway_config(config, daemon)
-    for name in (stream, *settings.adapters.values()) if is_ours else ():
+    for name in settings.streams if is_ours and config.streams.follow else ():
         if not config.streams.follows(name):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
     main.run(
@@ -218,7 +222,7 @@ def serve(
             ),
             bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
             as_json=as_json,
-            group=_group(home, config, settings, nodes.count, group_port) if nodes.count > 1 else None,
+            group=_group(home, config, settings, nodes.count, group_port, key) if key else None,
         )
     )
 
@@ -226,14 +230,13 @@ def serve(
 serve.params += [*_JOIN, *_GATEWAY]
 
 
-def _group(home: Home, config: Config, gateway: GatewayConfig, count: int, port: int) -> GroupSettings:
+def _group(home: Home, config: Config, gateway: GatewayConfig, count: int, port: int, key: GroupKey) -> GroupSettings:
     from ...serve.main import GroupSettings
     from ...serve.nodes.credentials import Credentials
 
     equal = {"--stream": gateway.stream, "--engine": gateway.engine, "--nnodes": str(count)}
-    return GroupSettings(
-        port=port, credentials=Credentials(home), settings=equal | {"storage.rebuild": config.storage.rebuild}
-    )
+    equal["storage.rebuild"] = config.storage.rebuild
+    return GroupSettings(port=port, credentials=Credentials(home), settings=equal, key=key, site=config.node.site)
 
 
 def _report_support(command: EngineCommand) -> None:
@@ -255,16 +258,21 @@ def _choose_rebuild(home: Home, slot_dir: Path | None, command: EngineCommand, u
     return "on_demand" if spares else "each_step"
 
 
-def _join(home: Home, token: str, socket: Path | None, joining: dict[str, Any], *, as_json: bool) -> None:
-    """Join, or wait while another `serve` does so for the same home."""
+def _join(
+    home: Home, token: str, socket: Path | None, joining: dict[str, Any], streams: list[str], *, as_json: bool
+) -> None:
+    """Join as a host that follows what it serves, or wait while another `serve` does so for the same home."""
     import structlog
+
+    from ...service import served_streams
 
     if joining["site"] is None:
         raise click.UsageError("Missing option '--site', which joining needs.")
     until_s = time.monotonic() + _JOIN_WAIT_S
     while not home.is_initialised():
         try:
-            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
+            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, streams={"follow": ()}, **joining)
+            served_streams.save(home.root, streams)
             rebuild = config.storage.rebuild
             structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)
         except (InUseError, HomeError) as error:
