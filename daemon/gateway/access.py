@@ -16,7 +16,7 @@ from aiohttp.typedefs import Handler, Middleware
 from ..config.schema import Gateway
 from ..config.units import format_address
 from ..errors import ConfigError, reason
-from .errors import UnauthorizedError, WeightVersionNotReadyError
+from .errors import RAN_HEADER, GatewayError, UnauthorizedError, WeightVersionNotReadyError
 
 TOKEN_VARIABLE: Final = "PATCHSWARM_GATEWAY_TOKEN"  # noqa: S105 -- its name
 ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
@@ -35,7 +35,16 @@ CALL_HEADER: Final = "X-Patchswarm-Call"
 """A router's signature on a control call."""
 PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
 """With "true", a preempted request returns the tokens that it has. With "false", it gets an error."""
+BOUND_HEADER: Final = "X-Patchswarm-Bound"
+"""A router sets it if no other gateway can serve a request, because it needs what this engine has stored."""
+FLOOR_HEADER: Final = "X-Patchswarm-Floor"
+"""EPOCH.VERSION: the oldest version of its own stream that a router accepts from a gateway with several."""
+UNREADY_HEADER: Final = "X-Patchswarm-Unready"
+"""Names the one stream that a refusal concerns. Its status is 307, which HAProxy counts as no failure of the host."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
+ADAPTER_STREAM: Final = getattr(web, "RequestKey", web.AppKey)("adapter", str)  # aiohttp 3.10 has only the latter
+"""Set on a request whose refusal would concern only this stream, if its router knows UNREADY_HEADER."""
+HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 
 _MIN_TOKEN: Final = 16
 
@@ -80,7 +89,7 @@ class Access:
         return f"{'https' if self.tls else 'http'}://{address}"
 
     def middleware(self) -> Middleware:
-        """Return a middleware that checks the token and makes "version not ready" retryable."""
+        """Return a middleware that checks the token and gives refusals the status that a router needs."""
 
         @web.middleware
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -90,11 +99,15 @@ class Access:
                 return web.json_response(refusal.body, status=401, headers={"WWW-Authenticate": "Bearer"})
             try:
                 return await handler(request)
-            except WeightVersionNotReadyError as error:
-                status = 503 if attempts(request) > 1 else self.not_ready_status
+            except GatewayError as error:
+                status, headers = error.status, error.headers
+                if isinstance(error, WeightVersionNotReadyError):
+                    status = 503 if attempts(request) > 1 else self.not_ready_status
+                    headers[STATUS_HEADER] = str(error.status)
+                if status == 503 and ADAPTER_STREAM in request and RAN_HEADER not in headers:
+                    status, headers[UNREADY_HEADER] = 307, request[ADAPTER_STREAM]
                 if status == error.status:
                     raise
-                headers = error.headers | {STATUS_HEADER: str(error.status)}
                 return web.json_response(error.body, status=status, headers=headers)
 
         return guard

@@ -25,6 +25,10 @@ class _StatusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         status, info = self._status, self._status.verification
         yield GaugeMetricFamily("patchswarm_gateway_ready", "1 if the gateway is ready", status.ready)
+        streams = GaugeMetricFamily("patchswarm_gateway_stream_ready", "1 if the stream is ready", labels=["stream"])
+        for each in status.streams:
+            streams.add_metric([each.stream], not status.health({"stream": each.stream}))
+        yield streams
         if status.turn:
             text = "1 while the engine serves an old version until it may restart"
             yield GaugeMetricFamily("patchswarm_gateway_restart_waiting", text, status.turn.phase is Phase.WAITING)

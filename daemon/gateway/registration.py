@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -26,20 +26,25 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
     """Return the registration after `last`. A gateway that is blocked, as by a dead engine, serves nothing."""
     methods = {(move.stream, move.version): move.method for move in status.moves}
     streams: dict[str, ServedVersion | None] = dict.fromkeys(each.stream for each in status.streams)
+    refusals = {}
     for each in status.streams:
         if each.applied is not None and not blocked:
             method = methods.get((each.stream, each.applied.version), "")
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
             if not method and each.state == "resuming":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
-    # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
-    problem = "; ".join(filter(None, [*status.faults, status.note]))[:1000] if status.faults else ""
-    note = "" if problem else status.note
-    refusals = {each.stream: why[:1000] for each in status.streams if (why := each.refusal or note)}
+        # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
+        if why := each.refusal or ("" if each.reasons or each.adapter else status.note):
+            refusals[each.stream] = why[:1000]
+
+    def problem(reasons: list[str]) -> str:
+        return "; ".join(filter(None, [*reasons, status.note]))[:1000] if reasons else ""
+
     return msgspec.structs.replace(
         last,
         streams=streams,
-        problem=problem,
+        problem=problem(status.faults),
+        problems={each.stream: problem(each.reasons) for each in status.streams if each.reasons != status.faults},
         refusals=refusals,
         worker=status.engine == "none",
         restarting=status.restarting,
@@ -49,7 +54,8 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
 
 async def _register(client: AsyncClient, name: str, current: Registration) -> None:
     """A daemon of an earlier release refuses the fields that it does not know, and names them."""
-    for later in {"turn": None, "restarting": False}, {"guest_port": 0}, {"listen": ""}:
+    later: dict[str, Any]
+    for later in {"problems": {}}, {"turn": None, "restarting": False}, {"guest_port": 0}, {"listen": ""}:
         try:
             return await client.register_gateway(name, current)
         except InvalidRequestError as error:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
+import secrets
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Generic, TypeVar
@@ -22,6 +24,16 @@ T = TypeVar("T")
 def session_of(headers: Mapping[str, str]) -> bytes:
     """Return the session that a request names, or b""."""
     return next(filter(None, map(headers.get, SESSION_HEADERS)), "").encode(errors="surrogateescape")
+
+
+def stored_id(gateway: str) -> str:
+    """Return an ID for a response or a session that an engine stores. It tells every router where that is."""
+    return f"{secrets.token_hex(16)}ps{gateway}"
+
+
+def owner_of(name: str) -> str:
+    """Return the gateway that an ID from `stored_id` names, or "" for any other ID."""
+    return name[-16:] if re.fullmatch(r"(resp_)?[0-9a-f]{32}ps[0-9a-f]{16}", name) else ""
 
 
 class SessionTable(Generic[T]):

@@ -98,11 +98,19 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         """The reasons without `holding`, which a publish can cause on every gateway at once."""
         return [reason for reason in self.reasons if reason != self.holding]
 
-    def health(self, query: Mapping[str, str]) -> list[str]:
-        """Return the reasons that fail a health check. Its query names the states in which it accepts waiting."""
-        if self.restarting and query.get("restarting") == "ok":
-            return []
-        return self.faults if query.get("held") == "ok" else self.reasons
+    def health(self, query: Mapping[str, str], routed: str = "") -> list[str]:
+        """Return the reasons that fail a health check. Its query names a stream, and the states that it waits in.
+
+        `routed` is a router's stream. The router's own check has `held=ok`, and passes while any stream is ready.
+        """
+        by_stream, accepts_hold = {each.stream: each.reasons for each in self.streams}, query.get("held") == "ok"
+        reasons = self.faults
+        if routed and accepts_hold and "stream" not in query:
+            reasons = min(by_stream.values(), key=len, default=reasons)
+        elif (stream := query.get("stream", routed or None)) is not None and by_stream:
+            reasons = by_stream.get(stream, [f"this gateway does not serve stream {stream[:80]!r}"])
+        is_awaited = self.restarting and query.get("restarting") == "ok"
+        return [] if is_awaited else _distinct(*reasons, "" if accepts_hold else self.holding)
 
     @classmethod
     def of(
@@ -110,7 +118,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     ) -> Self:
         """The status of a gateway before an engine."""
         state, first = gate.state, gate.state.foremost
-        streams = [_stream(follower, mover, staleness) for follower in mover.followers]
+        streams = [stream_info(follower, mover, staleness) for follower in mover.followers]
         shared = [state.blocked, *(why for each in streams if not each.adapter for why in each.reasons)]
         stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover)
         reasons = _distinct(*shared, *(why for each in streams for why in each.reasons), holding, stopping)
@@ -160,7 +168,7 @@ def _holding(gate: AdmissionGate, mover: Updater) -> str:
     return ""
 
 
-def _stream(follower: Follower, mover: Updater, staleness: Staleness) -> StreamInfo:
+def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> StreamInfo:
     """Describe a stream, with only its own reasons."""
     stream, status = mover.state.streams[follower.target.stream], follower.status
     applied, lag = stream.applied, status.lag if status else 0

@@ -88,8 +88,8 @@ class FleetApi:
         self._stream = stream
         self._scheme = "https" if tls else "http"
         caller = caller or Caller(stream)
-        self._fan_out = FanOut(gateways, ca_file, caller, redial)
-        self._pause = FleetPause(gateways, self._fan_out, caller)
+        self.fan_out = FanOut(gateways, ca_file, caller, redial)
+        self._pause = FleetPause(gateways, self.fan_out, caller)
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
         self._updated: frozenset[str] = frozenset()
@@ -105,12 +105,12 @@ class FleetApi:
 
     async def end_requests(self, secret: str) -> None:
         """Have the gateways end the requests that carry this secret's tag."""
-        await self._fan_out.check_all({SECRET_HEADER: secret})
+        await self.fan_out.check_all({SECRET_HEADER: secret})
 
     def application(self) -> web.Application:
         """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""
         app = web.Application(middlewares=[_answer_errors])
-        app.cleanup_ctx.extend((self._fan_out.lifetime, self._pause.lifetime))
+        app.cleanup_ctx.extend((self.fan_out.lifetime, self._pause.lifetime))
         app.router.add_get("/workers", self._workers)
         app.router.add_get("/workers/{id:.+}", self._worker)
         app.router.add_get("/list_workers", self._urls)
@@ -175,7 +175,7 @@ class FleetApi:
 
     async def _server_info(self, request: web.Request) -> web.Response:
         """Return one engine's settings with the router's address, which miles compares with the one that it dialled."""
-        reply = await self._fan_out.first(request)
+        reply = await self.fan_out.first(request)
         info = reply.decode(dict[str, msgspec.Raw]) if reply.ok else None
         if info is None:
             return reply.response()
@@ -184,7 +184,7 @@ class FleetApi:
         return web.Response(body=msgspec.json.encode(info | address), content_type="application/json")
 
     async def _loads(self, request: web.Request) -> web.Response:
-        replies = await self._fan_out.report(request)
+        replies = await self.fan_out.report(request)
         if request.query.get("format") == "prometheus":
             return self._merged(replies)
         bodies = [body for reply in replies.accepted.values() if (body := reply.decode(dict[str, Any]))]
@@ -194,7 +194,7 @@ class FleetApi:
         return web.json_response(bodies[0] | {"loads": loads})
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        return self._merged(await self._fan_out.report(request, "/metrics"))
+        return self._merged(await self.fan_out.report(request, "/metrics"))
 
     def _merged(self, replies: Replies) -> web.Response:
         if not replies.accepted:
@@ -205,7 +205,7 @@ class FleetApi:
     # -- control ----------------------------------------------------------------------------------------------
 
     async def _broadcast(self, request: web.Request) -> web.Response:
-        return (await self._fan_out.command(request)).response()
+        return (await self.fan_out.command(request)).response()
 
     async def _pause_or_resume(self, request: web.Request) -> web.Response:
         replies = await self._pause.command(request, self._floor, pause=request.path in PAUSES)
@@ -229,7 +229,7 @@ class FleetApi:
             return self._confirmed(so_far) if time.monotonic() >= voted_s else None
 
         try:
-            replies = await self._fan_out.update(request, self._previous, confirmed)
+            replies = await self.fan_out.update(request, self._previous, confirmed)
         finally:
             renewing.cancel()
             is_allowed = not (replies.is_rejected if is_known and replies.accepted else replies.is_denied)

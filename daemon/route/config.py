@@ -13,7 +13,8 @@ requests through the *retry buffer*, a second process with large ones.
 
 A first attempt goes to the backend `patchswarm`, which balances and queues. Later ones must not, because a gateway that
 refuses requests is the least loaded. They go to `patchswarm-direct`, which has the same servers without limits, and
-tries those that are up one after another.
+tries those that are up one after another. If only some gateways can serve a request, one attempt asks `placement`
+where the next should go.
 
 A virtual host needs its own name as Host, in every attempt. Rules run before a server is chosen, and from version 3.3
 `http-send-name-header` cannot set Host. So a gateway with a host name is then reached through the *relay*, a proxy in
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import os
 import re
 import resource
 import shlex
@@ -34,7 +36,18 @@ from pathlib import Path
 from typing import Final
 
 from ..errors import BadInputError
-from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, PARTIAL_HEADER, STATUS_HEADER, STREAM_HEADER
+from ..gateway.access import (
+    ATTEMPTS_HEADER,
+    BOUND_HEADER,
+    CLUSTER_HEADER,
+    FLOOR_HEADER,
+    GUEST,
+    NODE_HEADER,
+    PARTIAL_HEADER,
+    STATUS_HEADER,
+    STREAM_HEADER,
+    UNREADY_HEADER,
+)
 from ..gateway.errors import RAN_HEADER
 from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
 from ..gateway.proxy.pause_state import PAUSE_HEADER
@@ -53,7 +66,7 @@ BACKEND: Final = "patchswarm"
 DIRECT: Final = f"{BACKEND}-direct"
 RETRYING: Final = (f"{BACKEND}-retry", f"{BACKEND}-large")
 SLOTS: Final = f"{BACKEND}-slots"
-"""A table of the IDs of the servers that are up, numbered from 0."""
+"""A table of the IDs of the servers that are up, numbered from 0. Each is also found under its own ID."""
 SLOTS_VARIABLE: Final = "proc.ps_slots"
 REFUSED_VARIABLE: Final = "proc.ps_refused"
 MOVES: Final = f"{BACKEND}-moves"
@@ -72,6 +85,17 @@ VARIABLES: Final = {
     PAUSE_HEADER: "proc.ps_pause",
 }
 """By header, the variable that holds its value in every request and health check."""
+ATTEMPT_HEADER: Final = "X-Patchswarm-Attempt"
+REQUEST_HEADER: Final = "X-Patchswarm-Request"
+PLACE_HEADER: Final = "X-Patchswarm-Place"
+"""In a request to `placement`: its attempts so far, the CRC-32 of the stream that was refused, and the ID of the server
+that refused it. In the answer: a server's ID, or ANYWHERE."""
+ANYWHERE: Final = 1
+ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
+"""Holds the socket address of the frontend `attempts`, in hexadecimal."""
+FLOOR_VARIABLE: Final = "proc.ps_floor"
+UNEVEN_VARIABLE: Final = "proc.ps_uneven"
+"""Is 1 while a gateway in the list refuses one of its streams."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -80,8 +104,6 @@ _RESERVE_BYTES: Final = 4096
 _MAX_FILES: Final = 524288
 _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
-_ATTEMPT_HEADER: Final = "X-Patchswarm-Attempt"
-_REQUEST_HEADER: Final = "X-Patchswarm-Request"
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
 _CHECK_TIMEOUT_S: Final = 30
 _MEASURE: Final = """\
@@ -89,13 +111,68 @@ _MEASURE: Final = """\
     http-request set-var(req.size) url,length,add(req.size)
     http-request set-var(req.size) req.body_len,add(req.size)"""
 """Counts the buffered bytes. A request that does not fit has filled the reserve too, with or without a length."""
+_BOUND: Final = f"""\
+    # These may need what one engine has stored.
+    acl stored path_beg /v1/responses/ /open_session /close_session
+    acl responses path /v1/responses
+    acl has_body req.body_len gt 0
+    acl follows req.body -m reg '"previous_response_id"[[:space:]]*:[[:space:]]*"'
+    acl has_session req.body -m reg '"session_params"[[:space:]]*:[[:space:]]*[{{]'
+    http-request set-header {BOUND_HEADER} true if stored || responses {{ req.hdr(Content-Encoding) -m found }}
+    http-request set-header {BOUND_HEADER} true if has_body responses follows || has_body !responses has_session"""
+_UNREPEATED: Final = f"""\
+    acl has_api nbsrv({API_BACKEND}) gt 0
+    acl unseen path /v1/responses
+    acl unseen req.hdr({BOUND_HEADER}) -m found
+    acl unseen var({UNEVEN_VARIABLE}) -m int gt 0"""
+"""`unseen` holds for a request with one attempt if HAProxy cannot tell which gateways can serve it."""
+_PLACING: Final = f"""\
+{_UNREPEATED}
+    http-request set-var(txn.place) sc_get_gpt(0,0)
+    http-request set-var(txn.stream) sc_get_gpt(1,0)
+    acl repeated req.hdr({ATTEMPTS_HEADER}) -m found
+    acl bound req.hdr({BOUND_HEADER}) -m found
+    acl refused var(txn.stream) -m int gt 0
+    acl unplaced var(txn.place) -m int eq 0
+    acl pinned var(txn.place) -m int gt {ANYWHERE}
+    acl asks var(txn.asks) -m found
+    http-request set-var(txn.asks) bool(true) if has_api !repeated unseen {{ req.hdr({ATTEMPT_HEADER}) -m found }}
+    http-request set-header {BOUND_HEADER} true if asks
+    http-request set-var(txn.asks) bool(true) if has_api unplaced bound
+    # While few gateways refuse a stream, the next ones in turn serve it.
+    http-request set-var(txn.asks) bool(true) if has_api unplaced refused {{ var(txn.attempts) -m int ge 3 }}
+    http-request set-header {PLACE_HEADER} "%[var(txn.attempts)] %[var(txn.stream)] %[sc_get_gpt(2,0)]" if asks
+    http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS - 1} if bound repeated !unplaced
+    http-request set-var(txn.owned) bool(true) if pinned {{ sc_get_gpt(3,0) gt 0 }}
+    acl owned var(txn.owned) -m found
+    http-request del-header {BOUND_HEADER} unless asks || owned
+    http-request set-header {ATTEMPT_HEADER} first if !unplaced !pinned {{ var(txn.attempts) -m int eq 1 }}
+    http-request set-var(txn.slot) var(txn.place) if pinned
+    # A place holds for one attempt, or while the owner of the stored state waits for a version.
+    http-request sc-set-gpt(0,0) 0 if pinned
+    http-request sc-set-gpt(0,0) {ANYWHERE} if asks
+    http-response sc-set-gpt(0,0) 0 if asks
+    http-response sc-set-gpt(0,0) res.hdr_val({PLACE_HEADER}) if asks {{ res.hdr({PLACE_HEADER}) -m found }}
+    http-response sc-set-gpt(3,0) res.hdr_cnt({BOUND_HEADER}) if asks
+    acl at_place srv_id,sub(txn.place) eq 0
+    http-response sc-set-gpt(0,0) var(txn.place) if owned at_place {{ res.hdr({STATUS_HEADER}) -m found }}
+    http-response set-status 503 if owned !at_place {{ status 400:404 }}
+    acl unready res.hdr({UNREADY_HEADER}) -m found
+    http-response sc-set-gpt(1,0) res.hdr({UNREADY_HEADER}),crc32 if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
+    http-response sc-set-gpt(2,0) srv_id if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
+    use_backend {API_BACKEND} if asks
+    use_backend {DIRECT} if pinned"""
+"""A request's tags are its place, the stream and the server of its last refusal, and whether the place is an owner's.
+
+If `placement` does not answer, as when `route` has stopped beside the user's HAProxy, the request goes anywhere.
+"""
 _RETRY: Final = f"""\
     retries {ATTEMPTS - 1}
     retry-on conn-failure empty-response junk-response 502 503
     option redispatch 1
     # The server's name tells the first attempt from later ones. Each has its own connections all the way, because
     # HAProxy passes the loss of a reused one on without a response, which would not be counted.
-    http-send-name-header {_ATTEMPT_HEADER}
+    http-send-name-header {ATTEMPT_HEADER}
     option http-server-close
     use-server first if TRUE
     server first {{attempts}} weight 0 pool-max-conn 0
@@ -139,8 +216,8 @@ _GIVEN_UP: Final = _error(
 _ATTEMPT_RULES: Final = f"""\
     backlog 65535
     # By request: its failed runs, its attempts, and whether the last one reached nobody.
-    stick-table type binary len 20 size 1m expire 20s store gpc(3)
-    http-request track-sc0 req.hdr({_REQUEST_HEADER}),sha1
+    stick-table type binary len 20 size 1m expire 20s store gpc(3),gpt(4)
+    http-request track-sc0 req.hdr({REQUEST_HEADER}),sha1
     acl given_up sc_get_gpc(0,0) ge {RUNS}
     http-request return status 500 {_GIVEN_UP} hdr X-Should-Retry false if given_up
     http-request set-var(txn.runs) sc_get_gpc(0,0)
@@ -148,8 +225,8 @@ _ATTEMPT_RULES: Final = f"""\
     http-request set-var(txn.unreached) sc_clr_gpc(2,0)
     # Each attempt takes the next server. A failed run skips a random number, so that requests which shared it part.
     http-request set-var(txn.others) var({SLOTS_VARIABLE}),sub(1)
-    http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),djb2(1),mod(txn.others),mul(txn.runs),add(txn.attempts)
-    http-request set-var(txn.slot) req.hdr({_REQUEST_HEADER}),crc32(1),add(txn.slot),mod({SLOTS_VARIABLE})
+    http-request set-var(txn.slot) req.hdr({REQUEST_HEADER}),djb2(1),mod(txn.others),mul(txn.runs),add(txn.attempts)
+    http-request set-var(txn.slot) req.hdr({REQUEST_HEADER}),crc32(1),add(txn.slot),mod({SLOTS_VARIABLE})
     # Gateways of earlier releases say only in the message that the engine had the request.
     http-response wait-for-body time 30s if {{ status 503 }}
     acl lost_engine res.body -m reg '"message":"the engine is not responding .(Server disc|.Errno 104)'
@@ -161,8 +238,9 @@ _ATTEMPT_RULES: Final = f"""\
     http-after-response set-var(txn.attempts) sc_inc_gpc(1,0)
     http-after-response set-var(txn.unreached) sc_inc_gpc(2,0) if {{ status 503 }} !{{ var(txn.reached) -m found }}
     http-after-response set-header X-Should-Retry false if given_up
+{_PLACING}
 {_LIGHT}
-    acl direct req.hdr({_ATTEMPT_HEADER}) -m str again
+    acl direct req.hdr({ATTEMPT_HEADER}) -m str again
     # Only the other backend notices at once that a server is gone.
     acl usable var(txn.unreached) -m int eq 0
     acl has_slots var({SLOTS_VARIABLE}) -m int gt 0
@@ -251,6 +329,9 @@ class RouterConfig:
         suffix = hashlib.sha256(repr((socket, self.listen)).encode()).hexdigest()[:16]
         attempts = _address(retry_buffer / "attempts.sock") if retry_buffer else f"abns@{BACKEND}-attempts-{suffix}"
         nobody = f"abns@{BACKEND}-nobody-{suffix}"
+        # HAProxy pads an abstract name to the whole length of the address.
+        abstract = attempts.replace("abns@", "\0").ljust(108, "\0")
+        entrance = os.fsencode(retry_buffer.absolute() / "attempts.sock" if retry_buffer else abstract)
         large_route = large_sections = ""
         if retry_buffer:
             large_route = f"""\
@@ -263,6 +344,7 @@ backend {BACKEND}-large
     server retry-buffer {_address(retry_buffer / "large.sock")}
 """
         name_header, settings, relay_section = "Host", [f"set-var {BALANCE_VARIABLE} str({self.balance})"], ""
+        settings += [f"set-var {ENTRANCE_VARIABLE} str({entrance.hex()})"]
         if self.needs_relay:
             relay, name_header = f"abns@{RELAY}-{suffix}", _SERVER_HEADER
             settings += [f"set-var {RELAY_VARIABLE} str({relay})"]
@@ -307,8 +389,12 @@ frontend {FRONTEND}
     # Near the limit, idle connections must not keep other clients waiting.
     http-after-response set-header Connection close if stopping || {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request del-header {ATTEMPTS_HEADER}
-    http-request del-header {_ATTEMPT_HEADER}
-    http-request set-header {_REQUEST_HEADER} %[uuid]
+    http-request del-header {ATTEMPT_HEADER}
+    http-request del-header {PLACE_HEADER}
+    http-request del-header {BOUND_HEADER}
+{_BOUND}
+    http-request set-header {FLOOR_HEADER} %[var({FLOOR_VARIABLE})]
+    http-request set-header {REQUEST_HEADER} %[uuid]
     http-request set-header {TAG_HEADER} %[var(proc.tag)]
     # A gateway of 0.3.0 would return a partial result to a client that has not asked for one.
     http-request set-header {PARTIAL_HEADER} false unless {{ req.hdr({PARTIAL_HEADER}) -m found }}
@@ -325,12 +411,20 @@ frontend {FRONTEND}
     use_backend {API_BACKEND} if for_api {{ nbsrv({API_BACKEND}) gt 0 }}
 {large_route}\
     use_backend {BACKEND}-retry if retried
+{_UNREPEATED}
+    use_backend {BACKEND}-once if has_api unseen
 {_LIGHT}
     use_backend {DIRECT} if light {{ var({SLOTS_VARIABLE}) -m int gt 0 }}
     default_backend {BACKEND}
 
 backend {BACKEND}-retry
 {_RETRY.format(attempts=attempts)}
+
+backend {BACKEND}-once
+    retries 0
+    option http-server-close
+    http-request set-header {ATTEMPT_HEADER} first
+    server first {attempts} pool-max-conn 0
 
 frontend attempts
     bind {attempts}{" mode 600" if retry_buffer else ""}
@@ -388,13 +482,16 @@ backend {BACKEND}-ca
         session = f"req.fhdr({self.session_header})"
         return f"""\
     option http-server-close
-    http-request del-header {_REQUEST_HEADER}
+    http-request del-header {REQUEST_HEADER}
     http-request set-var(txn.session) req.fhdr(X-SMG-Routing-Key),sha1
     http-request set-var(txn.session) {session},sha1 if {{ {session} -m found }}
     http-request set-var(txn.home) var(txn.session),table_server_id({BACKEND})
-    acl again req.hdr({_ATTEMPT_HEADER}) -m str again
+    acl again req.hdr({ATTEMPT_HEADER}) -m str again
     # A late answer from a session's former gateway must not bring it back there.
-    stick store-response var(txn.session) table {BACKEND} if {{ status lt 500 }} !{{ srv_id,sub(txn.home) eq 0 }}
+    acl refusal status ge 500
+    acl refusal res.hdr({UNREADY_HEADER}) -m found
+    stick store-response var(txn.session) table {BACKEND} if !refusal !{{ srv_id,sub(txn.home) eq 0 }}
+    http-response set-status 503 if {{ res.hdr({UNREADY_HEADER}) -m found }}
     # A server is named after its URL's authority, which a virtual host needs in requests and in checks.
     http-send-name-header {name_header}
 {_KEEPALIVE}
@@ -414,6 +511,7 @@ listen retry-buffer
     acl retried var(req.size) -m int le {self.retry_buffer_bytes:d}
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS} if retried
     http-request disable-l7-retry unless retried
+{_BOUND}
 {_RETRY.format(attempts=_address(folder / "attempts.sock"))}
 """
 

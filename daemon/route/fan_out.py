@@ -7,6 +7,7 @@ import math
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -16,6 +17,7 @@ import msgspec
 import structlog
 import yarl
 from aiohttp import web
+from multidict import CIMultiDict
 
 from ...protocol.wire.control import request_digest
 from ..config.units import format_address
@@ -128,6 +130,17 @@ class Replies:
         return response
 
 
+def client_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
+    """Return a client that leaves bodies as they are, keeps no cookies, and limits only the time to connect."""
+    return aiohttp.ClientSession(
+        connector=connector,
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        auto_decompress=False,
+        skip_auto_headers=("Accept-Encoding", "Content-Type"),
+    )
+
+
 class FanOut:
     """Sends a caller's request, with the caller's own credentials, to every reachable gateway.
 
@@ -153,11 +166,7 @@ class FanOut:
 
     async def lifetime(self, _app: web.Application) -> AsyncIterator[None]:
         """Keep the HTTP client open while the application runs."""
-        async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, force_close=True),
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S),
-            cookie_jar=aiohttp.DummyCookieJar(),
-        ) as self._session:
+        async with client_session(aiohttp.TCPConnector(limit=0, force_close=True)) as self._session:
             yield
 
     async def first(self, request: web.Request) -> Reply:
@@ -254,9 +263,9 @@ class FanOut:
         """Send every gateway a health check with these headers."""
         await asyncio.gather(*(self.check(each, headers) for each in self._gateways().values()))
 
-    async def check(self, target: Target, headers: Mapping[str, str]) -> Reply | None:
+    async def check(self, target: Target, headers: Mapping[str, str], query: str = "") -> Reply | None:
         """Send one gateway a health check. Return None if it does not answer."""
-        return await self._exchange(target.worker, "GET", "/health", headers, b"")
+        return await self._exchange(target.worker, "GET", f"/health{query}", headers, b"")
 
     async def repeat(self, target: Target, request: web.Request, headers: Mapping[str, str]) -> Reply | None:
         """Send one gateway an earlier command again. Return None if it does not answer."""
@@ -268,22 +277,35 @@ class FanOut:
         headers |= self._caller.sign(target.node, request_digest(request.method, path, body))
         return await self._exchange(target.worker, request.method, path, {**headers, **added}, body)
 
+    def open(
+        self,
+        worker: Worker,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        data: bytes | AsyncIterator[bytes] | None = None,
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send one request to the address that was checked. `headers` override the router's, so a guest stays one."""
+        assert self._session is not None, "the application has not started"
+        url = f"{'https' if worker.tls else 'http'}://{format_address(worker.ip, worker.port)}{path}"
+        named = CIMultiDict(self._caller.headers, Host=worker.url.partition("://")[2].rstrip("/"))
+        named.update(headers)
+        return self._session.request(
+            method,
+            yarl.URL(url, encoded=True),
+            data=data or None,
+            headers=named,
+            allow_redirects=False,
+            ssl=self._by_name if worker.is_named else self._by_address,
+            server_hostname=worker.host if worker.tls else None,
+        )
+
     async def _exchange(
         self, worker: Worker, method: str, path: str, headers: Mapping[str, str], data: bytes
     ) -> Reply | None:
-        """Return None if the gateway does not answer. The connection goes to the address that was checked."""
-        assert self._session is not None, "the application has not started"
-        url = f"{'https' if worker.tls else 'http'}://{format_address(worker.ip, worker.port)}{path}"
+        """Return None if the gateway does not answer."""
         try:
-            async with self._session.request(
-                method,
-                yarl.URL(url, encoded=True),
-                data=data or None,
-                headers={**headers, **self._caller.headers, "Host": worker.url.partition("://")[2].rstrip("/")},
-                allow_redirects=False,
-                ssl=self._by_name if worker.is_named else self._by_address,
-                server_hostname=worker.host if worker.tls else None,
-            ) as response:
+            async with self.open(worker, method, path, {**headers, **self._caller.headers}, data) as response:
                 body = bytearray()
                 async for chunk in response.content.iter_any():
                     body += chunk

@@ -24,6 +24,7 @@ from typing import Final
 
 import structlog
 
+from ...protocol.wire.reports import Order
 from ..errors import ConfigError, DaemonError, Exit
 from ..gateway.load import LoadReport
 from .config import (
@@ -32,6 +33,8 @@ from .config import (
     BACKEND,
     BALANCE_VARIABLE,
     DIRECT,
+    ENTRANCE_VARIABLE,
+    FLOOR_VARIABLE,
     FRONTEND,
     MOVES,
     NOBODY,
@@ -41,6 +44,7 @@ from .config import (
     RETRYING,
     SLOTS,
     SLOTS_VARIABLE,
+    UNEVEN_VARIABLE,
     VARIABLES,
     RouterConfig,
     trust,
@@ -142,6 +146,8 @@ class Haproxy:
         self._retry_buffer = retry_buffer
         self._last_id = _FIRST_ID
         self._slots: list[int] = []
+        self.up_ids: dict[str, int] = {}
+        """The IDs of the servers that were up at the last sync, by name."""
         self.first_limit = 0
         """How many requests a server may have at first; 0 for any number."""
 
@@ -159,7 +165,7 @@ class Haproxy:
     async def up(self, workers: Collection[Worker]) -> set[Worker]:
         """Return those of `workers` that get requests now. Raises RouterError."""
         present, _ = await self._gateways(await self._relay())
-        found = ((worker, present.get(_name(worker))) for worker in workers)
+        found = ((worker, present.get(server_name(worker))) for worker in workers)
         return {
             each for each, server in found if server and server.is_up and server.tls == each.tls and server.is_at(each)
         }
@@ -170,7 +176,7 @@ class Haproxy:
         Those in `unproven` get requests only after they have passed a check. By default these are the ones with TLS,
         because HAProxy does not retry after a certificate name mismatch.
         """
-        wanted = {_name(worker): worker for worker in sorted(workers, key=lambda each: (each.tls, each.url))}
+        wanted = {server_name(worker): worker for worker in sorted(workers, key=lambda each: (each.tls, each.url))}
         relay = await self._relay()
         present, unused = await self._gateways(relay)
         direct = await self._state(DIRECT) if await self._variable(BALANCE_VARIABLE) else None
@@ -193,7 +199,9 @@ class Haproxy:
                 slots.pop(name, None)
                 slots |= {} if check_first else {name: server.id if server else self._last_id}
         if direct is not None:
-            await self._number(sorted(number for name, number in slots.items() if name not in outdated))
+            slots = {name: number for name, number in slots.items() if name not in outdated}
+            await self._number(sorted(slots.values()))
+            self.up_ids = slots
         for name in (direct or {}).keys() - (present.keys() - outdated):
             await self._send(f"disable server {DIRECT}/{name}; del server {DIRECT}/{name}")
         for name in outdated:
@@ -266,6 +274,15 @@ class Haproxy:
         commands = (f"set var {VARIABLES[header]} str({value})" for header, value in headers.items())
         await self._run("; ".join(("experimental-mode on", *commands)))
 
+    async def entrance(self) -> str:
+        """Return the socket that takes single attempts, or "" for an earlier configuration. Raises RouterError."""
+        return os.fsdecode(bytes.fromhex(await self._variable(ENTRANCE_VARIABLE)))
+
+    async def separate_streams(self, floor: Order, *, is_uneven: bool) -> None:
+        """Set the values of FLOOR_VARIABLE and UNEVEN_VARIABLE. Raises RouterError."""
+        settings = f"{FLOOR_VARIABLE} str({floor[0]:d}.{floor[1]:d})", f"{UNEVEN_VARIABLE} int({is_uneven:d})"
+        await self._run("; set var ".join(("experimental-mode on", *settings)))
+
     async def stop_accepting(self) -> None:
         """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.
 
@@ -306,8 +323,10 @@ class Haproxy:
     async def _number(self, ids: list[int]) -> None:
         """Make these the servers that later attempts go to."""
         if ids != self._slots or await self._variable(SLOTS_VARIABLE) != str(len(ids)):
-            commands = [f"set table {SLOTS} key {slot} data.server_id {each}" for slot, each in enumerate(ids)]
-            await self._run_all(commands)
+            keys = dict(enumerate(ids)) | {each: each for each in ids}
+            await self._run_all([f"set table {SLOTS} key {key} data.server_id {each}" for key, each in keys.items()])
+            with contextlib.suppress(RouterError):  # an entry that is being read stays, and does no harm
+                await self._run_all([f"clear table {SLOTS} key {each}" for each in self._slots if each not in keys])
             await self._run(f"experimental-mode on; set var {SLOTS_VARIABLE} int({len(ids)})")
             self._slots = ids
 
@@ -502,7 +521,7 @@ def _link_key(config: RouterConfig, folder: Path) -> RouterConfig:
     return replace(config, tls_cert=folder / "tls.pem")
 
 
-def _name(worker: Worker) -> str:
+def server_name(worker: Worker) -> str:
     """Return the server's name, which is also the Host header of its requests. It cannot contain brackets."""
     if worker.tunnel:
         return f"{worker.tunnel}.tunnel"

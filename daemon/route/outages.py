@@ -66,14 +66,14 @@ class Outages:
         """Take the selector's view, and the daemon's answer, which is None if the daemon is down."""
         now_s, connected = time.monotonic(), set(tunnels.connected if tunnels else ())
         works = False
-        for gateway in (each for each in gateways if each.listed):
+        for gateway in (each for each in gateways if each.is_used):
             paths = [each for each in gateway.working if gateway.node in connected or not each.tunnel]
             works |= bool(paths)
             if any(each.tunnel for each in paths):
                 self._tunneled[gateway.id] = _Tunneled(gateway.node, now_s, now_s)
             elif paths:
                 self._tunneled.pop(gateway.id, None)
-            elif gateway.ready and (known := self._tunneled.get(gateway.id)):
+            elif (gateway.ready or gateway.is_kept) and (known := self._tunneled.get(gateway.id)):
                 known.listed_s = now_s
         self._tunneled = {
             key: each

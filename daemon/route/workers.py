@@ -38,6 +38,8 @@ _VANISHED_S: Final = 60.0
 """How long a gateway whose daemon is gone may fail its check before it is forgotten."""
 _RETURN_S: Final = 3.0
 """How long a gateway has to register again after its daemon is back."""
+_NEWEST: Final = (2**63, 0)
+"""Later than every version."""
 
 AddressFilter = Callable[[ipaddress.IPv4Address | ipaddress.IPv6Address], bool]
 
@@ -113,17 +115,33 @@ class Gateway:
     looked_up_s: float = 0.0
     lookup: asyncio.Task[None] | None = None
     lookup_due_s: float = 0.0
+    streams: dict[str, bool] = field(default_factory=dict)
+    """Whether each of its adapters' streams is ready. It is empty unless the gateway has several streams."""
+    serves_any: bool = False
+    survey_due_s: float = 0.0
+    is_kept: bool = False
+    """Whether it gets requests only for other streams than the router's."""
+    own_ids: list[str] = field(init=False)
+    """What it may take for its ID. If it listens on a wildcard, only its daemon knows the URL's host."""
+
+    def __post_init__(self) -> None:
+        urls = (self.url, *(re.sub(r"(?<=://).*(?=:\d+$)", each, self.url) for each in ("0.0.0.0", "[::]")))  # noqa: S104
+        self.own_ids = [gateway_id(bytes.fromhex(self.node.zfill(64)), url).hex() for url in urls]
 
     @property
     def is_identified(self) -> bool:
-        """Whether its address last led to it. If it listens on a wildcard, only its daemon knows the URL's host."""
-        urls = (self.url, *(re.sub(r"(?<=://).*(?=:\d+$)", each, self.url) for each in ("0.0.0.0", "[::]")))  # noqa: S104
-        return any(self.answered_as == gateway_id(bytes.fromhex(self.node.zfill(64)), url).hex() for url in urls)
+        """Whether its address last led to it."""
+        return self.answered_as in self.own_ids
+
+    @property
+    def is_used(self) -> bool:
+        """Whether HAProxy has it as a server."""
+        return self.listed or self.is_kept
 
     @property
     def worker(self) -> Worker | None:
-        """The best path."""
-        return next((each for each in self.paths if each in self.working), next(iter(self.paths), None))
+        """The best path. It has a tunnel only after its own address has failed."""
+        return next((each for each in self.paths if each in self.working), next(reversed(self.paths), None))
 
 
 class WorkerSelector:
@@ -131,7 +149,7 @@ class WorkerSelector:
 
     A gateway qualifies if it is ready and at most `max_lag` versions behind the freshest usable one, so a publish
     never empties the list. While none of those works, the ones whose engines are restarting qualify too, because they
-    hold the requests that ask to wait.
+    hold the requests that ask to wait. A gateway that does not qualify is kept while it can serve another stream.
 
     `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
     of the gateway that answers on a path, "" for any other server, or None if nothing answers.
@@ -173,7 +191,7 @@ class WorkerSelector:
         tunnels = tunnels or Tunnels()
         connected = set(tunnels.connected)
         for gateway in self._gateways.values():
-            if gateway.listed and up is not None:
+            if gateway.is_used and up is not None:
                 has_failed = gateway.direct in gateway.working and gateway.direct not in up
                 gateway.is_displaced |= has_failed and gateway.was_identified
                 gateway.working = {each for each in gateway.paths if each in up}
@@ -187,8 +205,17 @@ class WorkerSelector:
         for key, gateway in self._gateways.items():
             stands_in = limit == math.inf and gateway.restarting and admits(gateway.id, None)
             gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
+            # If the router's stream is the model's, its trouble reaches the adapters, which run on those weights.
+            has_others = fleet.stream in gateway.streams and gateway.serves_any
+            gateway.is_kept = not gateway.listed and has_others and admits(gateway.id, _NEWEST)
             gateway.was_listed |= gateway.listed and gateway.ready
-        return {worker for each in self._gateways.values() if each.listed for worker in each.paths}
+        return {worker for each in self._gateways.values() if each.is_used for worker in each.paths}
+
+    def floor(self) -> Order:
+        """Return the version of the router's stream below which the kept gateways must refuse requests for it."""
+        if not any(each.is_kept for each in self._gateways.values()):
+            return 0, 0
+        return min((each.serving for each in self._gateways.values() if each.listed and each.serving), default=_NEWEST)
 
     def unproven(self) -> set[Worker]:
         """Return the workers that must pass a check before they get requests."""
@@ -229,7 +256,7 @@ class WorkerSelector:
             if gateway.node in absent:
                 gateway.vanished_s = now_s
             is_away = gateway.node in members and now_s - gateway.vanished_s < _RETURN_S
-            if is_away and gateway.ready and now_s - gateway.any_ok_s < _VANISHED_S:
+            if is_away and (gateway.ready or gateway.is_kept) and now_s - gateway.any_ok_s < _VANISHED_S:
                 self._gateways[key] = gateway
 
     def _choose_paths(self, gateway: Gateway, port: int | None, now_s: float, *, is_ambiguous: bool) -> None:
@@ -244,16 +271,16 @@ class WorkerSelector:
         direct = None if is_unsafe or gateway.is_displaced else gateway.direct
         if direct in gateway.working:
             gateway.wants_tunnel, gateway.direct_ok_s = False, now_s
-        elif direct is None or (gateway.listed and now_s - gateway.direct_ok_s > _FALLBACK_S):
+        elif direct is None or (gateway.is_used and now_s - gateway.direct_ok_s > _FALLBACK_S):
             gateway.wants_tunnel = True
-        elif not gateway.listed:
+        elif not gateway.is_used:
             gateway.direct_ok_s = now_s
         gateway.wants_tunnel &= port is not None
         gateway.paths = [each for each in (direct, tunnel if gateway.wants_tunnel else None) if each]
         gateway.working &= set(gateway.paths)
 
     def _watch(self, gateway: Gateway, now_s: float) -> None:
-        if gateway.working or not (gateway.listed and gateway.ready):
+        if gateway.working or not (gateway.is_kept or (gateway.listed and gateway.ready)):
             gateway.any_ok_s, gateway.was_warned_of = now_s, False
         elif now_s - gateway.any_ok_s > _WARN_S and not gateway.was_warned_of:
             gateway.was_warned_of = True

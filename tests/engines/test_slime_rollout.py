@@ -89,17 +89,13 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
                     return task
             pytest.fail("the first host gets no requests")
 
-        # The first sample has the hook. The second is given back to slime, as its fully asynchronous rollout does.
+        # The first sample has the hook. The second has none, as in the recipe of 0.2.0, so the router repeats it.
         tasks = [await start_on_first_host(hook) for hook in ("patchswarm.integrations.slime_rollout.generate", None)]
         busy = hosts[0]
         busy.process.terminate()
-        aborted = await tasks[1]
-        kept = list(aborted.tokens), list(aborted.rollout_log_probs)
-        assert (aborted.status, 0 < aborted.response_length < TOKENS) == (slime.Sample.Status.ABORTED, True)
         assert await busy.ended() == 0
 
-        for sample in await asyncio.gather(tasks[0], slime.generate_and_rm(args, aborted, dict(sampling))):
+        for sample, parts in zip(await asyncio.gather(*tasks), (2, 1), strict=True):
             assert sample.status == slime.Sample.Status.TRUNCATED
             assert sample.response_length == len(sample.rollout_log_probs) == TOKENS
-            assert sample.weight_versions == ["7", "7"]
-        assert (aborted.tokens[: len(kept[0])], aborted.rollout_log_probs[: len(kept[1])]) == kept
+            assert sample.weight_versions == ["7"] * parts

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import re
 import secrets
 import time
 from collections.abc import Callable, Coroutine
@@ -19,6 +20,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from ...client.errors import LocalError
+from .. import access
 from ..access import CREDENTIALS, attempts, is_preflight
 from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
@@ -36,10 +38,11 @@ from ..errors import (
     WeightVersionNotReadyError,
 )
 from ..response_stamp import Mark, Members, StreamStamper, assemble, encode, members, stamp
-from ..sessions import RankPins, session_of
+from ..sessions import RankPins, session_of, stored_id
+from ..status import stream_info
 from ..update.follower import Follower
 from ..update.updater import Updater
-from ..version_policy import Applied, has_passed, patience_s
+from ..version_policy import Applied, Staleness, has_passed, patience_s
 from .request import HOP_HEADERS, ProxiedRequest
 from .request_body import find_constraint, foreign_prefix, form_model, is_upload, parse_body
 from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
@@ -54,6 +57,8 @@ closing is one that failed for no reason."""
 _CONNECT_S: Final = 5.0
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _RUNS_MODEL: Final = frozenset({Kind.SALTED, Kind.UNSALTED})
+_STORING: Final = {"/v1/responses": ("request_id", "resp_"), "/open_session": ("session_id", "")}
+"""By route, the field that names what vLLM or SGLang stores, and the prefix that the name needs."""
 _UNGUESSABLE: Final = 32
 """The length of a UUID."""
 
@@ -96,7 +101,9 @@ class Proxy:
         read_timeout_s: float,
         numbers: TrainerNumbers | None = None,
         may_control: Callable[[web.Request], bool] = lambda _request: True,
+        staleness: Staleness | None = None,
     ) -> None:
+        self._staleness = staleness or Staleness()
         self._may_control = may_control
         self._numbers = numbers
         self._url = url.rstrip("/")
@@ -173,6 +180,13 @@ class Proxy:
         if runs_model and follower is not None and follower.target.adapter:
             selection = self._engine.select_adapter(fields, path, follower.target.adapter)
             changes, exchange.added_headers = selection.fields, selection.headers
+        field, prefix = _STORING.get(path, ("", ""))
+        own_id = request.app.get(access.HEALTH_HEADERS, {}).get(access.ID_HEADER)
+        if field and own_id and self._engine.name in {"vllm", "sglang"} and member(fields, field) is None:
+            changes = changes | {field: encode(prefix + stored_id(own_id))}
+        if request.headers.get(access.STREAM_HEADER) and len(self._followers) > 1 and not self._gate.blocked:
+            for adapter in filter(None, named & self._followers.keys()):
+                self._check_adapter(request, self._followers[adapter])
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(
@@ -308,6 +322,17 @@ class Proxy:
             self._gate.leave(admission)
 
     # -- waiting and refusing -------------------------------------------------------------------------------
+
+    def _check_adapter(self, request: web.Request, follower: Follower) -> None:
+        """Refuse a routed request for an unready adapter. A router keeps this gateway while any stream is ready."""
+        info, headers = stream_info(follower, self._mover, self._staleness), request.headers
+        if floor := re.fullmatch(r"(\d{1,20})\.(\d{1,20})", headers.get(access.FLOOR_HEADER, "")):
+            request[access.ADAPTER_STREAM] = info.stream
+            is_old = info.applied and (info.applied.epoch, info.applied.version) < (int(floor[1]), int(floor[2]))
+            if is_old and info.stream == headers[access.STREAM_HEADER]:
+                info.reasons.append(f"stream {info.stream}: its version is too old for the router")
+        if info.reasons and access.BOUND_HEADER not in headers:
+            raise EngineUnavailableError("; ".join(info.reasons), remedy="try again, and see patchswarm fleet")
 
     def _patience(self, constraint: Constraint, applied: Applied | None, follower: Follower | None) -> float:
         if follower is None or not self._engine.loads:

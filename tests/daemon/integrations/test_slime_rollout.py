@@ -13,16 +13,24 @@ STATUS = SimpleNamespace(ABORTED="abort")
 @pytest.fixture
 def run(monkeypatch, load):
     async def run(answers, images=None, *, aborted=False):
+        async def post(_url, headers):
+            return headers
+
         async def generate(_args, sample, parameters):
+            asked = {} if images else {"X-Patchswarm-Partial": "true"}
+            assert await rollout.post("url", headers={"key": "1"}) == {"key": "1", **asked}
             assert parameters.pop("max_new_tokens") == 9
             count, sample.status = answers.pop(0)
             sample.response_length += count
             return sample
 
-        rollout = SimpleNamespace(generate=generate, GenerateState=lambda _: SimpleNamespace(aborted=aborted))
+        rollout = SimpleNamespace(
+            generate=generate, post=post, GenerateState=lambda _: SimpleNamespace(aborted=aborted)
+        )
         monkeypatch.setitem(sys.modules, "slime.rollout.sglang_rollout", rollout)
         sample = SimpleNamespace(Status=STATUS, status=None, response_length=0, multimodal_inputs={"images": images})
         sample = await load("patchswarm.integrations.slime_rollout.generate")(None, sample, {"max_new_tokens": 9})
+        assert await rollout.post("url", headers=None) is None, "slime's other requests do not ask"
         return sample.response_length, sample.status
 
     return run

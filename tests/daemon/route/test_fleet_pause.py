@@ -269,7 +269,7 @@ async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
         fleet.cut = set()
         return True
 
-    fleet.cut, router.api._fan_out._redial = set(fleet.ports), redial
+    fleet.cut, router.api.fan_out._redial = set(fleet.ports), redial
     for is_known in False, True:
         assert bool(router.api._pause._credentials) == is_known
         router.api._floor = None
@@ -284,7 +284,7 @@ async def test_a_pause_that_has_waited_for_a_redial_does_not_overtake_a_later_re
         await call(router, "/resume")
         return True
 
-    fleet.cut, router.api._fan_out._redial = {gateway.port}, redial
+    fleet.cut, router.api.fan_out._redial = {gateway.port}, redial
     assert ((await router.ask("/pause", {})).status, await is_paused(gateway)) == (409, False)
 
 

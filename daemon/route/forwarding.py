@@ -1,0 +1,147 @@
+"""Hold a client's request in the router's own process, and forward it as HAProxy would."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import tempfile
+import uuid
+from collections.abc import AsyncIterator, Callable
+from typing import IO, Final
+
+import aiohttp
+import yarl
+from aiohttp import web
+from multidict import CIMultiDict
+
+from ..config.units import format_address
+from ..errors import reason
+from ..gateway.access import BOUND_HEADER, UNREADY_HEADER
+from ..gateway.errors import GatewayError
+from ..gateway.proxy.request import HOP_HEADERS, ProxiedRequest
+from ..tunnel.answers import FROZEN_S
+from .config import ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER, SMALL_BUFFER_BYTES
+from .fan_out import FanOut, NoGatewayError, Target, client_session
+from .haproxy import server_name
+from .workers import Worker
+
+_MAX_BODY_BYTES: Final = 1024**3
+_LOOK_S: Final = 2.0
+_NOT_PASSED: Final = HOP_HEADERS | {"location", PLACE_HEADER.lower(), BOUND_HEADER.lower()}
+
+
+class GatewayLostError(GatewayError):
+    """The connection broke after the request was sent, which HAProxy counts as a failed run."""
+
+    remedy = "try again"
+    status = 502
+    retry_after_s = 1
+
+
+class RequestNotHeldError(GatewayError):
+    """The router cannot write a request's body to a temporary file."""
+
+    remedy = "make room in the router's TMPDIR"
+    status = 503
+    retry_after_s = 1
+
+
+class HeldRequest:
+    """A request whose body has arrived. It can be sent again after a response that has UNREADY_HEADER."""
+
+    def __init__(self, request: web.Request, body: IO[bytes]) -> None:
+        self.request = request
+        self._body = body
+        self._size_bytes = body.seek(0, os.SEEK_END)
+        self.headers = ProxiedRequest(request, b"").request_headers()
+        for name in ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER:
+            self.headers.popall(name, None)
+        if self._size_bytes:
+            self.headers["Content-Length"] = str(self._size_bytes)
+
+    def read(self) -> bytes:
+        """Return the body."""
+        self._body.seek(0)
+        return self._body.read()
+
+    async def through_haproxy(self, entrance: str) -> web.StreamResponse:
+        """Make one attempt, which HAProxy balances and queues. Raises GatewayError."""
+        headers = self.headers.copy()
+        headers.update({REQUEST_HEADER: uuid.uuid4().hex, "Host": self.request.host})
+        url = yarl.URL(f"http://localhost{self.request.rel_url.raw_path_qs}", encoded=True)
+        async with client_session(aiohttp.UnixConnector(entrance)) as session:
+            sent = session.request(self.request.method, url, headers=headers, data=self._data(), allow_redirects=False)
+            return await self._answer(sent, {}, asyncio.timeout(None))
+
+    async def to_gateway(
+        self, fan_out: FanOut, worker: Worker, is_registered: Callable[[], bool]
+    ) -> web.StreamResponse:
+        """Make one attempt at this gateway, which ends if it freezes or vanishes. Raises GatewayError."""
+        request, limit = self.request, asyncio.timeout(FROZEN_S)
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(_LOOK_S)
+                is_alive = is_registered() or await fan_out.check(Target(worker, False, None), {})
+                if is_alive and not limit.expired():
+                    limit.reschedule(asyncio.get_running_loop().time() + FROZEN_S)
+
+        name = format_address(worker.ip, worker.port) if ":" in server_name(worker) else server_name(worker)
+        sent = fan_out.open(worker, request.method, request.rel_url.raw_path_qs, self.headers, self._data())
+        watching = asyncio.create_task(watch())
+        try:
+            return await self._answer(sent, {"X-Patchswarm-Gateway": name}, limit)
+        finally:
+            watching.cancel()
+
+    def _data(self) -> AsyncIterator[bytes] | None:
+        async def chunks() -> AsyncIterator[bytes]:
+            for position in range(0, self._size_bytes, SMALL_BUFFER_BYTES):
+                self._body.seek(position)
+                yield self._body.read(SMALL_BUFFER_BYTES)
+
+        return chunks() if self._size_bytes else None
+
+    async def _answer(
+        self,
+        sent: contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse],
+        added: dict[str, str],
+        limit: asyncio.Timeout,
+    ) -> web.StreamResponse:
+        response = None
+        try:
+            async with limit, sent as reply:
+                headers = CIMultiDict(each for each in reply.headers.items() if each[0].lower() not in _NOT_PASSED)
+                headers.update(added)
+                if UNREADY_HEADER in headers:
+                    size_bytes = min(int(headers.pop("Content-Length", 0)), SMALL_BUFFER_BYTES)
+                    return web.Response(status=503, headers=headers, body=await reply.content.readexactly(size_bytes))
+                response = web.StreamResponse(status=reply.status, headers=headers)
+                await response.prepare(self.request)
+                async for chunk in reply.content.iter_any():
+                    await response.write(chunk)
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+            raise NoGatewayError("the gateway that this request needs cannot be reached") from None
+        except (aiohttp.ClientError, OSError, EOFError):
+            if response is None:
+                raise GatewayLostError("the connection to the gateway broke before it had answered") from None
+            if self.request.transport is not None:  # so that the response does not look complete
+                self.request.transport.close()
+        return response
+
+
+@contextlib.asynccontextmanager
+async def held(request: web.Request) -> AsyncIterator[HeldRequest]:
+    """Receive a request's body, into a file if it is large. Raises RequestNotHeldError, or answers 413."""
+    with tempfile.SpooledTemporaryFile(SMALL_BUFFER_BYTES, buffering=0) as body:
+        async for chunk in request.content.iter_any():
+            if (size_bytes := body.tell() + len(chunk)) > _MAX_BODY_BYTES:
+                raise web.HTTPRequestEntityTooLarge(_MAX_BODY_BYTES, size_bytes)
+            try:
+                body.write(chunk)
+            except OSError as error:
+                raise RequestNotHeldError(f"the router cannot hold this request: {reason(error)}") from None
+            if body.seek(0, os.SEEK_END) < size_bytes:
+                raise RequestNotHeldError("the router cannot hold this request: the disk is full")
+        yield HeldRequest(request, body)

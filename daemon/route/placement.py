@@ -1,0 +1,263 @@
+"""Find the gateway for a request that not every gateway can serve.
+
+Such a request needs a response or a session that one engine has stored, or a stream that some gateways have refused.
+HAProxy sends one of its attempts here. The answer is a 503 that names the server for the next attempt, so the tokens
+do not pass through this process. A request is forwarded from here only if HAProxy cannot repeat it, or lacks its
+gateway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+import zlib
+from collections.abc import AsyncIterator
+from typing import Final
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from ...protocol.ids import digest
+from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
+from ..gateway.drivers.base import member
+from ..gateway.errors import GatewayError, InvalidRequestError
+from ..gateway.proxy.request_body import parse_body
+from ..gateway.sessions import SessionTable, owner_of, session_of
+from .config import ANYWHERE, ATTEMPTS, PLACE_HEADER
+from .fan_out import FanOut, NoGatewayError, Target
+from .forwarding import HeldRequest, held
+from .haproxy import Haproxy, server_name
+from .outages import WAIT_S
+from .workers import Gateway, WorkerSelector
+
+RETURN_S: Final = 5.0
+"""How long a request waits for a gateway that the fleet does not list, as after a restart of it or of the router."""
+_POLL_S: Final = 0.25
+_ASK_S: Final = 5.0
+_SEARCH_WIDTH: Final = 32
+_SURVEY_S: Final = 1.0
+_SURVEYS_PER_S: Final = 100
+_SINGLE_S: Final = 30.0
+"""How often a gateway without adapters is asked again."""
+
+
+class HostGoneError(GatewayError):
+    """The engine that stored a response or a session has left the fleet. Engines answer an unknown ID with 404 too."""
+
+    remedy = "send the whole conversation again, without that ID"
+    status = 404
+
+
+class _Health(msgspec.Struct):
+    ready: bool = False
+    adapter_streams: dict[str, bool] = {}
+
+
+class Placement:
+    """Places the requests of one router. Call `sync` after each selection, and before HAProxy's list changes."""
+
+    def __init__(self, stream: str, selector: WorkerSelector, fan_out: FanOut) -> None:
+        self._stream = stream
+        self._selector = selector
+        self._fan_out = fan_out
+        self._router: Haproxy | None = None
+        self._entrance = ""
+        self._owners: dict[str, Gateway] = {}
+        self._found: SessionTable[str] = SessionTable()
+        """The gateways of the IDs that name none."""
+
+    async def sync(self, router: Haproxy) -> None:
+        """Tell HAProxy what follows from the last selection. Raises RouterError."""
+        gateways = self._selector.gateways
+        self._owners = {name: each for each in gateways for name in each.own_ids}
+        self._router, self._entrance = router, await router.entrance()
+        is_uneven = any(each.is_kept or (each.listed and not all(each.streams.values())) for each in gateways)
+        await router.separate_streams(self._selector.floor(), is_uneven=is_uneven)
+
+    def extend(self, app: web.Application) -> None:
+        """Take the requests that HAProxy sends here, and survey the gateways while `app` runs."""
+
+        @web.middleware
+        async def place(request: web.Request, handler: Handler) -> web.StreamResponse:
+            if PLACE_HEADER not in request.headers:
+                return await handler(request)
+            async with held(request) as waiting:
+                return await self._place(waiting)
+
+        async def lifetime(_app: web.Application) -> AsyncIterator[None]:
+            task = asyncio.create_task(self._keep_surveying())
+            yield
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+
+        app.middlewares.append(place)
+        app.cleanup_ctx.append(lifetime)
+
+    async def _place(self, waiting: HeldRequest) -> web.StreamResponse:
+        request = waiting.request
+        try:
+            made, stream_crc, refuser = map(int, request.headers[PLACE_HEADER].split())
+        except ValueError:
+            raise InvalidRequestError(f"{PLACE_HEADER} is not three numbers") from None
+        is_repeated = attempts(request) > 1 and made < ATTEMPTS - 1
+        if BOUND_HEADER in request.headers and made:
+            await asyncio.sleep(_POLL_S)  # the selector may not know yet why the last attempt failed
+        if BOUND_HEADER in request.headers and (gateway := await self._owner(waiting)):
+            if is_repeated and (server := self._server(gateway)):
+                return _placed(server, {BOUND_HEADER: "true"})
+            return await self._forward(waiting, gateway)
+        waiting.headers.popall(BOUND_HEADER, None)
+        if is_repeated:
+            others = self._serving(stream_crc, refuser) if stream_crc else []
+            return _placed(self._server(others[0]) if others else ANYWHERE, {})
+        response = await waiting.through_haproxy(self._entrance)
+        if stream := response.headers.get(UNREADY_HEADER):
+            for gateway in self._serving(zlib.crc32(stream.encode(errors="replace")), 0)[: ATTEMPTS - 1]:
+                response = await self._forward(waiting, gateway)
+                if UNREADY_HEADER not in response.headers:
+                    break
+        return response
+
+    def _server(self, gateway: Gateway) -> int:
+        """Return the ID of a gateway's server, or 0 unless that is up."""
+        worker = gateway.worker
+        return self._router.up_ids.get(server_name(worker), 0) if self._router and worker else 0
+
+    async def _forward(self, waiting: HeldRequest, gateway: Gateway) -> web.StreamResponse:
+        if (worker := gateway.worker) is None:
+            raise NoGatewayError("the gateway that this request needs cannot be reached")
+        return await waiting.to_gateway(self._fan_out, worker, lambda: gateway.id in self._owners)
+
+    # -- stored responses and sessions ------------------------------------------------------------------------
+
+    async def _owner(self, waiting: HeldRequest) -> Gateway | None:
+        """Return the gateway with the state that a request names, or None if any will do. Raises GatewayError."""
+        request, name = waiting.request, _stored_name(waiting)
+        if not name:
+            return None
+        if owner := owner_of(name):
+            return await self._reach(owner, name, WAIT_S / attempts(request))
+        if session_of(request.headers):  # that keeps it on its host
+            return None
+        key = [name.encode()]
+        known = self._owners.get(self._found.update(key, lambda owner: owner or ""))
+        if request.path.startswith("/v1/responses"):
+            gateway = await self._search(request, name, known)
+        elif known is None or (request.path.rstrip("/") == "/open_session" and not known.listed):
+            # No call finds a session. Routers with the same list make the same choice.
+            listed = (each for each in self._selector.gateways if each.listed and each.working)
+            gateway = max(listed, key=lambda each: digest(f"{each.id} {name}".encode()), default=None)
+        else:
+            gateway = known
+        self._found.update(key, lambda _: gateway.id if gateway else "")
+        return gateway
+
+    async def _reach(self, owner: str, name: str, tunnel_s: float) -> Gateway:
+        """Wait for a gateway to be in the fleet, and up to `tunnel_s` for a path to it. Raises GatewayError."""
+        began_s = time.monotonic()
+        while True:
+            gateway, waited_s = self._owners.get(owner), time.monotonic() - began_s
+            if gateway and (gateway.worker or waited_s >= tunnel_s):
+                return gateway
+            if not self._owners and waited_s >= min(tunnel_s, RETURN_S / ATTEMPTS):
+                raise NoGatewayError("no gateway is known")
+            if gateway is None and waited_s >= RETURN_S:
+                raise HostGoneError(f"the host that stored {name[:100]!r} has left the fleet")
+            await asyncio.sleep(_POLL_S)
+
+    async def _search(self, request: web.Request, name: str, likely: Gateway | None) -> Gateway | None:
+        """Ask the gateways for a response, with the client's credentials. Raises NoGatewayError if that is in doubt."""
+        headers = {each: request.headers[each] for each in CREDENTIALS if each in request.headers}
+        path, unanswered = f"/v1/responses/{quote(name, safe='')}", []
+
+        async def has(gateway: Gateway) -> bool:
+            with contextlib.suppress(aiohttp.ClientError, OSError):
+                if worker := gateway.worker:
+                    async with asyncio.timeout(_ASK_S), self._fan_out.open(worker, "GET", path, headers) as reply:
+                        if reply.status not in {502, 503}:
+                            return reply.status == 200
+            unanswered.append(gateway)
+            return False
+
+        if likely and await has(likely):
+            return likely
+        gateways = sorted(self._selector.gateways, key=lambda each: not each.working)
+        for start in range(0, len(gateways), _SEARCH_WIDTH):
+            batch = gateways[start : start + _SEARCH_WIDTH]
+            if True in (answers := await asyncio.gather(*map(has, batch))):
+                return batch[answers.index(True)]
+        if any(map(self._server, unanswered)):
+            raise NoGatewayError(f"a gateway that may have {name[:100]!r} did not answer")
+        return None
+
+    # -- streams ----------------------------------------------------------------------------------------------
+
+    def _serving(self, stream_crc: int, refuser: int) -> list[Gateway]:
+        """Return the gateways that may serve a stream, in random order. HAProxy remembers only its name's CRC."""
+        up = {server: each for each in self._selector.gateways if (server := self._server(each))}
+        names = {name for each in up.values() for name in each.streams}
+        stream = next((each for each in names if zlib.crc32(each.encode()) == stream_crc), "")
+        if refuser in up and stream in up[refuser].streams:
+            up[refuser].streams[stream] = False
+        if stream == self._stream:
+            found = [each for each in up.values() if each.listed and each.streams.get(stream, True)]
+        else:  # a gateway of an earlier release names no streams, and is up only if all are ready
+            found = [each for each in up.values() if each.streams.get(stream)]
+            found = found or [each for each in up.values() if not each.streams]
+        return random.sample(found, len(found))
+
+    async def _keep_surveying(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                now_s = time.monotonic()
+                due = [each for each in self._selector.gateways if each.paths and each.survey_due_s <= now_s]
+                due.sort(key=lambda each: each.survey_due_s)
+                # A configuration of an earlier release has no entrance, and cannot keep streams apart.
+                for gateway in due[: round(_SURVEYS_PER_S * _POLL_S)] if self._entrance else ():
+                    gateway.survey_due_s = now_s + _SINGLE_S
+                    tasks.create_task(self._survey(gateway))
+                await asyncio.sleep(_POLL_S)
+
+    async def _survey(self, gateway: Gateway) -> None:
+        """Ask which adapters' streams a gateway can serve. The fleet's listing covers only the router's own."""
+        reply = None
+        with contextlib.suppress(TimeoutError):
+            if worker := gateway.worker:
+                reply = await asyncio.wait_for(self._fan_out.check(Target(worker, False, None), {}, "?held=ok"), _ASK_S)
+        if reply is not None:
+            health = reply.decode(_Health) or _Health()
+            gateway.streams, gateway.serves_any = health.adapter_streams, health.ready
+        elif not gateway.is_used:  # no health check would find that its own address fails
+            gateway.wants_tunnel = True
+        if reply is None or gateway.streams:
+            gateway.survey_due_s = time.monotonic() + _SURVEY_S
+
+
+def _placed(server: int, headers: dict[str, str]) -> web.Response:
+    error = NoGatewayError("the router did not repeat this request")
+    return web.json_response(error.body, status=error.status, headers={PLACE_HEADER: str(server), **headers})
+
+
+def _stored_name(waiting: HeldRequest) -> str:
+    """Return the ID of the response or of the SGLang session that a request names, or ""."""
+    path = waiting.request.path.rstrip("/")
+    if path.startswith("/v1/responses/") and (name := path.split("/")[3]) not in {"compact", "input_tokens", "render"}:
+        return name.encode(errors="replace").decode()
+    try:
+        body = parse_body(waiting.read(), strict=False) or {}
+        if path.startswith("/v1/responses"):
+            found = member(body, "previous_response_id")
+        elif path in {"/open_session", "/close_session"}:
+            found = member(body, "session_id")
+        else:
+            session = member(body, "session_params")
+            found = session.get("id") if isinstance(session, dict) else None
+    except GatewayError:  # any gateway can refuse it
+        return ""
+    return found if isinstance(found, str) else ""

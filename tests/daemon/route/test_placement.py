@@ -1,0 +1,294 @@
+"""Requests that only some hosts can serve, through `route` and HAProxy on a real fleet."""
+
+import asyncio
+import contextlib
+import gzip
+import json
+import uuid
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.route.test_haproxy import complete
+from daemon.single import member_of, until
+from local_fleet import free_port
+
+from daemon.gateway import host
+from patchswarm import AsyncClient
+from patchswarm.daemon.gateway.version_policy import Staleness
+from patchswarm.daemon.route import haproxy, placement
+from patchswarm.daemon.route.identity import identify
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.workers import WorkerSelector
+
+pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
+SIZES = (1, 200_000, 1_500_000)
+"""For the endpoint's buffer, for the retry buffer, and for neither."""
+ADAPTERS = {"stream": "", "adapters": {"a": "a", "b": "b"}}
+
+
+class StoringEngine(ContractVllm):
+    """Names its port in each answer. tests/engines/test_stored_state.py checks the real engines' rules for IDs."""
+
+    def routes(self, app):
+        self.stored, self.lookups, self.refused = set(), 0, set()
+        for path in ("/v1/responses/{id}", "/v1/responses/{id}/cancel", "/open_session", "/close_session", "/generate"):
+            app.router.add_route("*", path, self.respond)
+        app._client_max_size = 2 * max(SIZES)
+        super().routes(app)
+
+    def cached(self, result, *more):
+        return self.respond if result == "output" else super().cached(result, *more)
+
+    async def respond(self, request):
+        body = json.loads(await request.content.read() or "{}")
+        self.lookups += request.method == "GET"
+        needed = request.match_info.get("id") or body.get("previous_response_id")
+        needed = body["session_id"] if "close" in request.path else body.get("session_params", {}).get("id", needed)
+        if needed and needed not in self.stored:
+            return self._error("not found", 404)
+        self.stored.add(name := body.get("request_id") or body.get("session_id") or f"resp_{uuid.uuid4().hex}")
+        answer = {"id": name, "host": self.port, "size": len(body.get("input", ""))}
+        if not body.get("stream"):
+            return web.json_response(answer)
+        response = await self.sse(request)
+        async for _ in self.tokens(name, 2):
+            await self.event(response, answer)
+        return response
+
+    async def load_lora_adapter(self, request):
+        if (await request.json())["lora_name"] in self.refused:
+            return self._error("the rank is too large")
+        return await super().load_lora_adapter(request)
+
+
+@contextlib.asynccontextmanager
+async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
+    """Yield a client, whose `using` waits for a number of servers. Other nodes are reached through tunnels."""
+    config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()))
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        if printed_in:
+            socket = printed_in / "admin.sock"
+            proxy = haproxy.Haproxy(socket, None, await enter(haproxy._process(socket, config.render(socket))))
+            await proxy.wait_until_started()
+        else:
+            proxy = await enter(haproxy.run_haproxy(config))
+        me = head.identity.node_id.hex()
+        selector = WorkerSelector(me, lambda _: False, max_lag=max_lag, require_tls=False, identify=identify)
+        syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), stream, selector, config)
+        task = asyncio.create_task(syncer.run(proxy, await enter(_serve_api(syncer.api, syncer.extend))))
+        stack.push_async_callback(asyncio.wait, [task])
+        stack.callback(task.cancel)
+        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+
+        async def using(count, *, kept=0):
+            await until(lambda: sum(each.is_kept for each in selector.gateways) == kept)
+            await syncer.sync()
+            await until(lambda: len(proxy.up_ids) == count)
+
+        router.using, router.haproxy, router.selector = using, proxy, selector
+        yield router
+
+
+@pytest.fixture
+async def fleet(head, root):
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+
+        async def publish(stream, version):
+            write_weights(root / f"{stream}{version}", version)
+            await head.publish(stream, root / f"{stream}{version}")
+
+        async def join(*, tunneled=False, **settings):
+            node, engine = await enter(member_of(head, root)) if tunneled else head, await enter(StoringEngine())
+            settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 0.5} | settings
+            gateway = await enter(host.gateway(node.config.local.socket, **settings))
+            gateway.engine = engine
+            return gateway
+
+        for stream in "qwen", "a", "b":
+            await publish(stream, 1)
+        yield SimpleNamespace(
+            publish=publish,
+            join=join,
+            router=lambda *args, **options: enter(router_of(head, *args, **options)),
+            client=await enter(AsyncClient(head.config.local.socket)),
+        )
+
+
+def hold_back(gateway, monkeypatch):
+    """Keep a gateway on its versions, as a slow link would."""
+    monkeypatch.setattr(gateway.updater.state, "may_update", lambda *_: False)
+
+
+async def respond(client, previous=None, size=1, headers=None, **fields):
+    body = {"model": "model", "input": "x" * size, "previous_response_id": previous and previous["id"], **fields}
+    answer = await client.ask("/v1/responses", body, headers=headers)
+    assert answer.status == 200, answer.body
+    result = answer.events()[-1] if fields.get("stream") else answer.json()
+    assert result["size"] == size
+    return result
+
+
+async def test_every_router_takes_a_follow_up_to_the_host_that_has_the_response(fleet, root):
+    hosts = [await fleet.join(), await fleet.join(tunneled=True)]
+    first = await fleet.router()
+    await first.using(2)
+    episodes = [await respond(first, size=size, stream=stream) for size in SIZES for stream in (False, True)]
+    assert {each["host"] for each in episodes} == {each.engine.port for each in hosts}
+    later = await fleet.router(printed_in=root)
+    await later.using(2)
+    for router in first, later:
+        for began in {each["host"]: each for each in episodes}.values():
+            last = began
+            for size in SIZES:
+                for fields in {}, {"stream": True}, {"background": True, "headers": {"X-Session-Id": "same"}}:
+                    last = await respond(router, last, size, **fields)
+                    assert last["host"] == began["host"]
+            for method, suffix in ("GET", "?stream=true"), ("POST", "/cancel"), ("DELETE", ""):
+                answer = await router.ask(f"/v1/responses/{last['id']}{suffix}", method=method)
+                assert answer.json()["host"] == began["host"]
+            packed = gzip.compress(json.dumps({"previous_response_id": last["id"]}).encode())
+            for _ in hosts:
+                answer = await router.ask("/v1/responses", data=packed, headers={"Content-Encoding": "gzip"})
+                assert answer.json()["host"] == began["host"]
+        sticky = [await respond(router, size=size, headers={"X-Session-Id": "s"}) for size in SIZES * 2]
+        assert len({each["host"] for each in sticky}) == 1
+    assert [each.engine.lookups for each in hosts] == [2, 2], "the IDs need no search"
+
+    for size in SIZES:
+        body = {"input": "x" * size, "previous_response_id": last["id"]}
+        refused = await first.ask("/v1/responses", body | {"weight_version": {"min_version": 9, "wait_s": 0}})
+        assert (refused.status, refused.json()["type"]) == (409, "WeightVersionNotReady")
+    await hosts[1].engine.allow(1)
+    body["previous_response_id"] = (await respond(hosts[1]))["id"]
+    async with first.session.post(f"{first.url}/v1/responses", json=body | {"stream": True}) as response:
+        assert (await response.content.readline()).startswith(b"data:")
+        assert response.headers["X-Patchswarm-Gateway"].endswith(".tunnel")
+    await hosts[1].until(lambda status: not status.active_requests)
+
+
+async def test_ids_that_clients_choose_and_sessions_of_sglang_find_their_hosts(fleet):
+    hosts, routers = [await fleet.join() for _ in range(3)], [await fleet.router() for _ in range(2)]
+    for router in routers:
+        await router.using(3)
+    for number, each in enumerate(hosts):
+        began = await respond(each, request_id=f"resp_mine {number}")
+        for router in routers * 2:
+            assert (await respond(router, began))["host"] == each.engine.port
+        for chosen in None, f"mine {number}":
+            opened = (await routers[0].ask("/open_session", {"session_id": chosen})).json()
+            for router, size in zip(routers, SIZES, strict=False):
+                answer = await router.ask("/generate", {"text": "x" * size, "session_params": {"id": opened["id"]}})
+                assert answer.json()["host"] == opened["host"]
+            assert (await router.ask("/close_session", {"session_id": opened["id"]})).json()["host"] == opened["host"]
+    unknown = await router.ask("/v1/responses", {"previous_response_id": "resp_unknown"})
+    assert (unknown.status, unknown.json()["error"]["message"]) == (404, "not found")
+    assert (await router.ask("/v1/responses", data=b'{"previous_response_id": "')).status == 400
+
+
+async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host(fleet, monkeypatch):
+    lagging, _, router = await fleet.join(), await fleet.join(), await fleet.router(max_lag=0)
+    await router.using(2)
+    began = await respond(lagging)
+    hold_back(lagging, monkeypatch)
+    await fleet.publish("qwen", 2)
+    await router.using(1)
+    followed = await respond(router, began)
+    assert (followed["host"], followed["weight_version"]) == (lagging.engine.port, "1")
+    monkeypatch.setattr(placement, "RETURN_S", 0.1)
+    await lagging.stop()
+    gone = await router.ask("/v1/responses", {"previous_response_id": began["id"]})
+    assert (gone.status, gone.json()["error"]["type"]) == (404, "HostGone")
+
+
+async def answers(router, adapter, sizes=(1,) * 8):
+    """Return the gateways and versions that answer."""
+    found = [await complete(router, model=adapter, prompt="x" * size) for size in sizes]
+    assert [each.body for each in found if each.status != 200] == []
+    return {(f"http://{each.headers['X-Patchswarm-Gateway']}", each.json()["weight_version"]) for each in found}
+
+
+async def until_unready(gateway, stream):
+    await gateway.until(lambda status: any(each.stream == stream and each.reasons for each in status.streams))
+
+
+@pytest.mark.parametrize("routed", ["a", "b"])
+async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_served(fleet, routed):
+    hosts, router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router(routed)
+    await router.using(2)
+    for each in hosts:
+        await each.until(lambda status: status.ready)
+        each.engine.refused.add("a")
+    await fleet.publish("a", 2)
+    await fleet.publish("b", 2)
+    for each in hosts:
+        await until_unready(each, "a")
+    await fleet.client.wait_fleet("b", 2, timeout_s=20)
+    await router.using(2, kept=2 * (routed == "a"))
+    assert await answers(router, "b") == {(each.url, "2") for each in hosts}
+    for size in SIZES:
+        refused = await complete(router, model="a", prompt="x" * size)
+        assert (refused.status, b"the rank is too large" in refused.body) == (503, True)
+    assert [each.failed for each in (await router.haproxy.stats()).servers] == [0, 0]
+    assert (await router.ask("/health")).status == (503 if routed == "a" else 200)
+    for stream, is_ready in ("a", False), ("b", True):
+        assert [each.ready for each in (await fleet.client.fleet(stream)).hosts[0].gateways] == [is_ready] * 2
+        metric = f'patchswarm_gateway_stream_ready{{stream="{stream}"}} {is_ready:d}'
+        assert metric in (await hosts[0].ask("/patchswarm/metrics")).body.decode()
+    checks = {"": 503, "?held=ok": 503, "?stream=a": 503, "?stream=b": 200, "?stream=c": 503, "?stream=": 503}
+    assert {query: (await hosts[0].ask(f"/health{query}")).status for query in checks} == checks
+
+    hosts[0].engine.refused.clear()
+    await fleet.publish("a", 3)
+    await hosts[0].until(lambda status: status.ready)
+    await router.using(2, kept=routed == "a")
+    assert await answers(router, "a") == {(hosts[0].url, "3")}
+
+
+async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempts(fleet):
+    only, *others = [await fleet.join(**ADAPTERS) for _ in range(14)]
+    router = await fleet.router("a")
+    for each in only, *others:
+        await each.until(lambda status: status.ready)
+        each.engine.refused.add("a" if each is only else "b")
+    for stream in "ab":
+        await fleet.publish(stream, 2)
+    expected = {only.url: {"a": False, "b": True}} | {each.url: {"a": True, "b": False} for each in others}
+    await until(lambda: {each.url: each.streams for each in router.selector.gateways} == expected)
+    await router.using(14, kept=1)
+    assert await answers(router, "b", (*SIZES * 2, *[1] * 20)) == {(only.url, "2")}
+    assert await answers(router, "a", [1] * 28) == {(each.url, "2") for each in others}
+
+
+@pytest.mark.parametrize("limit", ["router", "gateway"])
+async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit, monkeypatch):
+    staleness = Staleness(versions=int(limit == "gateway"))
+    lagging, fresh = [await fleet.join(**ADAPTERS, staleness=staleness) for _ in range(2)]
+    router = await fleet.router("a" if limit == "router" else "b")
+    await lagging.until(lambda status: status.ready)
+    hold_back(lagging, monkeypatch)
+    for version in 2, 3:
+        await fleet.publish("a", version)
+    await fresh.until(lambda status: status.ready and status.streams[0].applied.version == 3)
+    await lagging.until(lambda status: status.streams[0].lag == 2)
+    await router.using(2, kept=limit == "router")
+    assert await answers(router, "a") == {(fresh.url, "3")}
+    assert await answers(router, "b") == {(fresh.url, "1"), (lagging.url, "1")}
+
+
+@pytest.mark.parametrize("routed", ["qwen", "later"])
+async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
+    await fleet.join(tunneled=True, adapters={"later": "later"})
+    router = await fleet.router(routed)
+    await router.using(1, kept=routed == "later")
+    assert {version for _, version in await answers(router, "model")} == {"1"}
+    refused = await complete(router, model="later")
+    assert (refused.status, b"stream later: no weights confirmed yet" in refused.body) == (503, True)
+    await fleet.publish("later", 1)
+    await fleet.client.wait_fleet("later", 1, hosts=1, timeout_s=20)
+    assert {version for _, version in await answers(router, "later")} == {"1"}
