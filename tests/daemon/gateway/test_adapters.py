@@ -146,3 +146,39 @@ async def test_the_first_load_waits_for_requests_on_the_start_up_weights(open_ga
     await sglang.allow(None)
     answer = (await running).json()
     assert (answer["output_ids"], answer["meta_info"]["weight_version"]) == ([0] * 4, "default")
+
+
+@pytest.fixture
+async def two(open_gateway, node, engine):
+    """Serves two adapters, and has a request running on `critic` that gets no token yet."""
+    for version, stream in (1, "qwen"), (21, "critic"), (11, "poet"):
+        await node.commit(version, stream=stream)
+    gateway = await open_gateway(engine, adapters={"critic": "critic", "poet": "poet"})
+    await gateway.until(lambda s: s.ready and s.state == "idle")
+    await engine.allow(0)
+    gateway.request = asyncio.create_task(gateway.generate("/v1/completions", model="critic"))
+    await engine.until(lambda: engine.running)
+    return gateway
+
+
+async def test_a_version_that_the_engine_refuses_ends_no_other_adapters_request(two, node, engine):
+    engine.faults["/v1/load_lora_adapter" if engine.kind == "vllm" else "/load_lora_adapter"] = ["refuse"] * 1000
+    await node.commit(12, stream="poet")
+    status = await two.until(lambda s: s.last_error)
+    assert [bool(each.reasons) for each in status.streams] == [False, False, True]
+    refused = await two.generate("/v1/completions", model="poet")
+    assert refused.status == 503
+    assert "adapter poet is not loaded: loading version 12 failed" in refused.json()["error"]["message"]
+    await engine.allow(None)
+    assert (await two.request).json()["weight_version"] == "21"
+
+
+async def test_an_adapter_that_waits_for_a_long_request_delays_no_other_stream(two, node, engine):
+    await node.commit(22, stream="critic")
+    await two.until(lambda s: s.state == "pausing")
+    await node.commit(12, stream="poet")
+    await node.commit(2)
+    await two.until(lambda s: [each.applied.version for each in s.streams] == [2, 21, 12])
+    await engine.allow(None)
+    assert (await two.request).json()["weight_version_end"] == 21
+    await two.until(lambda s: s.streams[1].applied.version == 22)
