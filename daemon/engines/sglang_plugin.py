@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from .plugin_protocol import METHOD, Reply
+from .probe_log import hide_probes
 from .sglang import watchdog
 from .sglang.pipeline import StageReplies
 from .sglang.releases import SUPPORTED, gather
@@ -39,6 +40,7 @@ def register() -> None:
     import sglang
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
+    hide_probes()
     HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
     if problem := SUPPORTED.too_old(getattr(sglang, "__version__", "")):
         _log.warning("patchswarm: %s, so a gateway can only reload this engine in full", problem)

@@ -11,7 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from .plugin_protocol import METHOD, Reply
-from .vllm import BACKEND
+from .probe_log import hide_probes
+from .vllm import BACKEND, spinning
 from .vllm.releases import SUPPORTED
 
 _log = logging.getLogger(__name__)
@@ -21,7 +22,7 @@ _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "up
 
 def register() -> None:
     """Add the gateway's RPC to the workers, and register the weight transfer backend. Safe to call again."""
-    for step in (_extend_workers, _extend_client, _register_backend):
+    for step in (_extend_workers, _extend_client, _register_backend, spinning.extend_queues, hide_probes):
         try:
             step()
         except Exception as error:  # it would end the engine's start
@@ -73,6 +74,7 @@ def _register_backend() -> None:
 
 def _handle(wrapper: Any, message: str) -> Any:
     try:
+        spinning.sleep_afterwards()
         reply = Reply(error=problem) if (problem := _too_old()) else _run(wrapper, message)
     except Exception as error:  # it would leave vLLM's reply queues out of step
         reply = Reply(error=f"the plugin does not support this vLLM version ({error})")

@@ -1,4 +1,4 @@
-"""Pass a process's output on, and find in its last lines why it failed."""
+"""Pass a process's output on without the gateway's probes, and find in its last lines why it failed."""
 
 from __future__ import annotations
 
@@ -6,14 +6,20 @@ import os
 import re
 import select
 import threading
+import time
 from collections.abc import Iterable
 from typing import IO, Final
+
+from ..engines.probe_log import without_probes
 
 _TAIL_BYTES: Final = 256 << 10
 """Each rank prints a traceback, and the engine's parent processes add theirs after the one with the cause."""
 _LINE_CHARACTERS: Final = 2000
 _CAUSE_CHARACTERS: Final = 400
 _DRAIN_S: Final = 1.0
+_READ_BYTES: Final = 1 << 16
+_LINE_S: Final = 0.1
+"""How long half a line waits for its end. vLLM writes a line's prefix separately, and a progress bar has no end."""
 
 _ESCAPE: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _PREFIX: Final = re.compile(r"^(\(\w[^)]* pid=\d+\) ?|\[rank\d+\]: ?|ERROR [\d: -]+\[[^\]]*\] ?|\[\d{4}-[^\]]*\] ?)*")
@@ -52,13 +58,26 @@ class Tail:
 
     def _copy(self, source: IO[bytes], target: int) -> None:
         with source:
-            while data := os.read(source.fileno(), 1 << 16):
+            while read := _read_lines(source.fileno()):
+                data = without_probes(read)
                 with self._lock:
                     lines, end, rest = (self._unfinished[target] + data).rpartition(b"\n")
                     self._unfinished[target] = rest[-_TAIL_BYTES:]
                     self._kept += lines + end
                     del self._kept[:-_TAIL_BYTES]
                 _write(target, data)
+
+
+def _read_lines(source: int) -> bytes:
+    """Wait for output, and briefly for the end of its last line. Return b"" when the source has ended."""
+    data, readable = os.read(source, _READ_BYTES), select.poll()
+    readable.register(source, select.POLLIN)
+    until_s = time.monotonic() + _LINE_S
+    while 0 < len(data) < _READ_BYTES and not data.endswith(b"\n") and (left_s := until_s - time.monotonic()) > 0:
+        if not (readable.poll(1000 * left_s) and (more := os.read(source, _READ_BYTES))):
+            break
+        data += more
+    return data
 
 
 def _write(target: int, data: bytes) -> None:

@@ -17,6 +17,7 @@ import aiohttp
 import msgspec
 
 from ...engines.plugin_protocol import Command, Describe, ErrorKind, Reply, decisive_failure
+from ...engines.probe_log import marked
 from ...engines.refused_options import refusal
 from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
@@ -241,7 +242,7 @@ class Engine(Protocol):
 
 def cache_key(weights: list[Applied], own: str | None) -> str:
     """Combine the weights' identity with the client's own key, in at most MAX_SALT characters."""
-    versions = ".".join(f"{each.epoch}.{each.version}.{each.manifest[:8]}" for each in weights)
+    versions = ".".join(f"{each.epoch}.{each.version}.{each.manifest[:8]}{each.salt}" for each in weights)
     key = f"wv{versions};{own or ''}"
     return key if len(key) <= MAX_SALT else f"wv{hashlib.sha256(key.encode()).hexdigest()}"
 
@@ -469,6 +470,11 @@ class PluginEngine(HttpEngine, ABC):
         self._updates_model = model
         self._is_sliced = True
         """False for a plugin that is too old to work in slices."""
+
+    async def call(self, method: str, path: str, body: object = None, *, timeout_s: float | Work = CONTROL_S) -> Any:
+        """Mark a probe, so that the engine's log can leave it out."""
+        path = path if timeout_s is Work.LOAD else marked(method, path)
+        return await super().call(method, path, body, timeout_s=timeout_s)
 
     async def ping(self) -> None:
         """Wait until the workers have answered a call that changes nothing, and needs no plugin."""

@@ -112,9 +112,19 @@ def main() -> int:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
     parser.add_argument("--peers", type=int, default=50, help="daemons beside the head (50)")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long nothing happens (30)")
+    parser.add_argument("--engine", choices=("vllm", "sglang"), help="measure an idle engine instead of a fleet")
+    parser.add_argument("--ranks", type=int, default=1, help="with --engine, its tensor-parallel size (1)")
+    parser.add_argument("--no-plugin", dest="plugin", action="store_false", help="with --engine, leave the plugin out")
     arguments = parser.parse_args()
     with termination_as_exit():
-        figures, targets = measure(arguments.peers, arguments.seconds)
+        if arguments.engine:
+            from benchmarks import idle_engine  # it needs torch
+
+            figures, targets = idle_engine.measure(
+                arguments.engine, arguments.ranks, arguments.seconds, plugin=arguments.plugin
+            )
+        else:
+            figures, targets = measure(arguments.peers, arguments.seconds)
     table = Table("figure", "value")
     for name, value in figures.items():
         table.add_row(name, f"{value:.4g}")

@@ -33,6 +33,7 @@ OBJECTS = {
         r"cache": "vllm.v1.worker.extensible_kv_cache.ExtensibleKVCache",
         r"info": "vllm.model_executor.model_loader.reload.types.LayerReloadingInfo",
         r"client": "vllm.v1.engine.core_client.DPLBAsyncMPClient",
+        r"condition": "vllm.distributed.device_communicators.shm_broadcast.SpinCondition",
         r"adapters": "vllm.lora.model_manager.LoRAModelManager",
     },
     "sglang": {

@@ -1,0 +1,45 @@
+"""Keep the gateway's commands from making an idle worker spin.
+
+After each message, a vLLM worker busy-waits for a second, because the next step usually follows (`SpinCondition` in
+`shm_broadcast.py`). One poll per second would therefore cost a core per rank. vLLM's own messages keep their second.
+
+The spinning also hides that ZeroMQ drops a notification which closely follows another. A sleeping worker would find
+that message only after five seconds. So after a command, it sleeps for 1 ms, and then for twice as long each time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from contextvars import ContextVar
+from typing import Any
+
+_last_read: ContextVar[tuple[Any, float]] = ContextVar("last_read")
+"""The condition of the queue that this thread has read last, and the time of the read before that one."""
+
+
+def extend_queues() -> None:
+    """Prepare vLLM's queues for `sleep_afterwards`. Safe to call again."""
+    from vllm.distributed.device_communicators.shm_broadcast import SpinCondition
+
+    own_record_read, own_wait = SpinCondition.record_read, SpinCondition.wait
+
+    def record_read(condition: Any, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(AttributeError):  # another release then spins as it does without the plugin
+            _last_read.set((condition, condition.last_read))
+        return own_record_read(condition, *args, **kwargs)
+
+    def wait(condition: Any, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("timeout_ms") and (command_s := getattr(condition, "patchswarm_command_s", None)):
+            kwargs["timeout_ms"] = min(kwargs["timeout_ms"], 1 + int(1000 * (time.monotonic() - command_s)))
+        return own_wait(condition, *args, **kwargs)
+
+    if own_wait.__module__ != __name__:
+        SpinCondition.record_read, SpinCondition.wait = record_read, wait
+
+
+def sleep_afterwards() -> None:
+    """Take back the spinning that the current message has added. A worker inside the engine's core has no queue."""
+    if last_read := _last_read.get(None):
+        condition, before_s = last_read
+        condition.last_read, condition.patchswarm_command_s = before_s, time.monotonic()
