@@ -18,10 +18,9 @@ import structlog
 from ...protocol.backoff import doubled
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..config.units import format_duration
-from ..engines.refused_options import FORBIDDEN
 from ..errors import BadInputError, DaemonError, Exit, InUseError
 from ..gateway.drivers.base import EngineGoneError
-from ..gateway.update.loader import PartlyLoadedError, VersionRefusedError
+from ..gateway.update.loader import ForbiddenSetupError, PartlyLoadedError, VersionRefusedError
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied
@@ -126,15 +125,15 @@ class EngineSupervisor:
         self._has_come_up = False
         self._next_progress_s = 0.0
         self._starts = Starts(settings.max_starts)
-        copy = OlderCopy(processes, client, settings.stream, folder)
+        self._copy = OlderCopy(processes, client, settings.stream, folder, self._tell)
         self._choice = VersionChoice(
-            self._starts, client, settings.stream, updater, copy, self._tell, bars, self._others
+            self._starts, client, settings.stream, updater, self._copy, self._tell, bars, self._others
         )
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Keep an engine running until cancelled, or until it ends during `stopping`. Raises EngineStartError."""
         failures, end = 0, _End("")
-        async with self._choice:
+        async with self._copy:
             while not self._starts.gives_up:
                 self._serving_since_s = None
                 try:
@@ -228,8 +227,8 @@ class EngineSupervisor:
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:
-            if FORBIDDEN in error.args[0] and not self._has_come_up:  # later, a new config may be the cause
-                why = FORBIDDEN + error.args[0].partition(FORBIDDEN)[2]
+            if isinstance(error, ForbiddenSetupError) and not self._has_come_up:  # later, a new config may be the cause
+                why = (error.__cause__ or error).args[0]
                 return _End(why, code=keeper.CANNOT_RUN, refused=True, remedy="")
             partly_loaded = isinstance(error, PartlyLoadedError)
             return _End(error.args[0], refused=True, remedy=error.remedy, partly_loaded=partly_loaded)
@@ -264,7 +263,7 @@ class EngineSupervisor:
         fine_s = time.monotonic()
         self._told = ""
         while True:
-            if not (trouble := self._updater.trouble):
+            if not (trouble := self._updater.state.trouble):
                 fine_s = time.monotonic()
             elif time.monotonic() - fine_s > self._settings.hung_s:
                 return _End(f"it has served nothing for {format_duration(self._settings.hung_s)}: {trouble}")

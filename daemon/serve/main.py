@@ -25,12 +25,14 @@ from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped
 from . import model_folder
 from .base import Repository
-from .daemon import DaemonSupervisor, tell_of_foreign_daemon
+from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon
 from .engine import EngineSettings, EngineSupervisor, reserve_port
 from .engine_command import HOST
 from .nodes.credentials import Credentials
 from .nodes.leader import Leader
 from .nodes.member import MemberNode
+from .nodes.ranks import GroupKey, Ranks
+from .older_copy import OlderCopy
 from .processes import Processes
 from .weights import Bars
 
@@ -47,6 +49,8 @@ class GroupSettings:
     credentials: Credentials
     settings: Mapping[str, str]
     """What must be equal on all nodes, by the name under which the user sets it."""
+    key: GroupKey
+    site: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,12 +95,21 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
         shared.put(links.SOCKET, Path(config.socket or ""))
         config = replace(config, links=shared)
         if placement.rank == 0:
-            leader = Leader(placement, group.settings, group.credentials, shared, client, config.grace_s)
+            file = folder.with_name(f".{config.stream}.{group.port}.ranks")
+            ranks = Ranks(group.key, group.credentials.invite, group.site, file)
+            leader = Leader(placement, group.settings, group.credentials, shared, client, config.grace_s, ranks)
+            host.own(ranks.keep_saved())
+            for seat in leader.seats:
+                host.own(seat.watch())
             config = replace(config, members=leader.seats, member_tls=group.credentials.client)
             await _lead(host, config, port, folder, leader)
         else:
             command, tell = settings.engine.command, host.manager.status
-            member = MemberNode(command, group.settings, group.credentials, shared, client, group.port, tell)
+            copy = await stack.enter_async_context(OlderCopy(host.processes, client, config.stream, folder, _log.info))
+            proof = group.key.proof(group.credentials.node)
+            member = MemberNode(
+                command, group.settings, group.credentials, shared, client, group.port, tell, copy, proof
+            )
             await _follow(host, config, port, folder, member)
 
 
@@ -167,7 +180,7 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
             await host.until_stopped()
             await gateway.stop()
         finally:
-            if updater.serving.down:  # a start holds its version on the other nodes through the gateway
+            if updater.gate.restarting:  # a start holds its version on the other nodes through the gateway
                 running.cancel()
                 await asyncio.wait([running])
 
@@ -176,6 +189,7 @@ async def _follow(host: _Host, config: GatewayConfig, port: int, folder: Path, m
     """Run one of an engine's other nodes."""
     async with member.answering(config), serve_gateway(member.gateway(config)) as gateway:
         host.start(gateway)
+        host.own(keep_following(host.client, config.streams))
         host.own(member.watch_daemon(config.stream))
         host.own(member.keep_contact(gateway.address[1]))
         host.own(member.run_engine(host.processes, folder, port))

@@ -15,11 +15,20 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
+import numpy as np
+
+from ...protocol.dtypes import FLOAT_FIELDS, Kind, width_bytes
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_weights, matches
+from ...storage.checkpoint.safetensors import file_regions, header_length
+from ...storage.errors import StorageError
 from ..config.home import SERVE, Home
 from ..engines import tensor_names
 from ..errors import BadInputError
+
+_SAMPLES: Final = 1024
+_SAMPLE_BYTES: Final = 16384
 
 
 @contextlib.contextmanager
@@ -55,24 +64,43 @@ def fill(folder: Path, slot: Path) -> None:
 
 @dataclass(frozen=True)
 class Survey:
-    """What decides whether an engine starts on a version, apart from the values of its weights."""
+    """What decides whether an engine starts on a version."""
 
     fingerprint: str
-    """Equal for versions with the same small files and the same tensor names, shapes and dtypes."""
+    """Equal for versions with the same small files, tensor names, shapes, dtypes and `has_nan`."""
     shapes: tensor_names.Shapes
+    has_nan: bool = False
+    """Whether a sample of the weights has a NaN. An optimizer step spreads one to nearly all tensors."""
 
 
 def survey(slot: Path) -> Survey:
-    """Read a version's small files and headers. What cannot be read is left out, and `fill` reports it."""
-    digest = hashlib.sha256()
+    """Read a version's small files, headers and some weights. What cannot be read is left to `fill` to report."""
+    digest, has_nan = hashlib.sha256(), False
     shapes: tensor_names.Shapes = {}
-    with contextlib.suppress(BadInputError, OSError):
+    with contextlib.suppress(BadInputError, OSError, StorageError):
         for name in itertools.filterfalse(is_weights, _names(slot)):
             with (slot / name).open("rb") as file:
                 digest.update(os.fsencode(name) + hashlib.file_digest(file, "sha256").digest())
         shapes, dtypes = tensor_names.read_tensors(slot)
-        digest.update(repr((shapes, dtypes)).encode())
-    return Survey(digest.hexdigest(), shapes)
+        has_nan = any(_has_nan(path, 1 + len(shapes) // _SAMPLES) for path in tensor_names.weight_files(slot))
+        digest.update(repr((shapes, dtypes, has_nan)).encode())
+    return Survey(digest.hexdigest(), shapes, has_nan)
+
+
+def _has_nan(path: Path, step: int) -> bool:
+    """Look at the start of every `step`th float tensor in a file. Quantized weights have their NaNs in the scales."""
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        regions = file_regions(file.read(header_length(file.read(8), size, str(path))), size, str(path))
+        places = zip(regions, itertools.accumulate((each.size for each in regions), initial=0), strict=False)
+        floats = [(region, offset) for region, offset in places if region.kind in {Kind.BF16, Kind.F16, Kind.F32}]
+        for region, offset in floats[::step]:
+            data = os.pread(file.fileno(), min(region.size, _SAMPLE_BYTES), offset)
+            exponent, mantissa = FLOAT_FIELDS[region.kind]
+            magnitudes = np.frombuffer(data, f"<u{width_bytes(region.kind)}") % (1 << (exponent + mantissa))
+            if (magnitudes > ((1 << exponent) - 1) << mantissa).any():  # infinity itself is usual in masks
+                return True
+    return False
 
 
 def _names(slot: Path) -> list[str]:

@@ -8,9 +8,10 @@ import math
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable
+import uuid
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import cast
+from typing import Self, cast
 
 import msgspec
 
@@ -19,6 +20,7 @@ from ..client.errors import LocalError, StorageFailedError, UnknownVersionError
 from ..client.lease import Hold
 from ..client.schemas import LeaseInfo, VersionInfo
 from ..config.units import format_size
+from ..errors import reason
 from ..gateway.version_policy import Applied
 from ..runtime.threads import finish
 from .processes import Processes, child_environment, describe_exit
@@ -29,8 +31,15 @@ class _Copy(Hold):
 
     def __init__(self, version: VersionInfo, path: Path) -> None:
         super().__init__()
-        fields = msgspec.structs.asdict(version) | {"lease": "", "path": str(path), "expires_at": math.inf}
+        fields = msgspec.structs.asdict(version) | {
+            "lease": uuid.uuid4().hex,
+            "path": str(path),
+            "expires_at": math.inf,
+        }
         self._info = msgspec.convert(fields, LeaseInfo)
+
+    def abandon(self) -> None:
+        """Do nothing, because these files are never written again anyway."""
 
 
 class _Pulled(msgspec.Struct):
@@ -38,16 +47,38 @@ class _Pulled(msgspec.Struct):
 
 
 class OlderCopy:
-    """Keeps at most one version, beside the engine's `folder`."""
+    """Keeps at most one version, beside the engine's `folder`, until its context ends."""
 
-    def __init__(self, processes: Processes, client: AsyncClient, stream: str, folder: Path) -> None:
-        self._processes, self._client, self._stream = processes, client, stream
+    def __init__(
+        self, processes: Processes, client: AsyncClient, stream: str, folder: Path, tell: Callable[[str], None]
+    ) -> None:
+        self._processes, self._client, self._stream, self._tell = processes, client, stream, tell
         self._root = folder.with_name(f".{folder.name}.older")
-        self._copy: _Copy | None = None
+        self._files = self._root / "files"
+        self._copy: VersionInfo | None = None
+        self._lock = asyncio.Lock()
+        """A leader may ask again while the request that it has cancelled still cleans up."""
 
-    async def lease(self, wanted: Applied, holds: contextlib.AsyncExitStack, tell: Callable[[str], None]) -> AsyncLease:
-        """Return a version's files, with a lease in `holds` if they are in a slot. Raises LocalError or OSError."""
-        if self._copy is None or self._copy.info.manifest != wanted.manifest:
+    async def __aenter__(self) -> Self:
+        await self._remove()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._remove()
+
+    @contextlib.asynccontextmanager
+    async def holding(self, wanted: Applied) -> AsyncIterator[AsyncLease]:
+        """Yield a version's files, under a lease if they are in a slot. Raises LocalError."""
+        async with contextlib.AsyncExitStack() as holds:
+            try:
+                async with self._lock:
+                    lease = await self._lease(wanted, holds)
+            except OSError as error:
+                raise StorageFailedError(reason(error), remedy="") from None
+            yield lease
+
+    async def _lease(self, wanted: Applied, holds: contextlib.AsyncExitStack) -> AsyncLease:
+        if self._copy is None or self._copy.manifest != wanted.manifest:
             versions = await self._client.versions(self._stream)
             # Leases and pulls take a number, which means the newest epoch that has it.
             version = next((each for each in versions if each.version == wanted.version), None)
@@ -57,34 +88,33 @@ class OlderCopy:
                 with contextlib.suppress(UnknownVersionError):
                     lease = self._client.lease(self._stream, version.version, attached=True)
                     return await holds.enter_async_context(lease)
-            await self.remove()
+            await self._remove()
             try:
-                await self._pull(version, tell)
+                await self._pull(version)
             except BaseException:
-                await self.remove()
+                await self._remove()
                 raise
-        return cast("AsyncLease", self._copy)
+        return cast("AsyncLease", _Copy(self._copy, self._files))
 
-    async def keep_only(self, version: Applied) -> None:
+    async def keep_only(self, manifest: str) -> None:
         """Give the space back unless the copy is of this version."""
-        if self._copy is not None and self._copy.info.manifest != version.manifest:
-            await self.remove()
+        if self._copy is not None and self._copy.manifest != manifest:
+            await self._remove()
 
-    async def remove(self) -> None:
+    async def _remove(self) -> None:
         """Delete the copy, or what a `serve` that was killed has left of one."""
         self._copy = None
         await finish(asyncio.to_thread(shutil.rmtree, self._root, ignore_errors=True))
 
-    async def _pull(self, version: VersionInfo, tell: Callable[[str], None]) -> None:
+    async def _pull(self, version: VersionInfo) -> None:
         needed_bytes = 2 * version.size_bytes  # the daemon rebuilds the version in its home, and then sends it
         if (free_bytes := shutil.disk_usage(self._root.parent).free) < needed_bytes:
             sizes = f"{format_size(needed_bytes)}, and {self._root.parent} has {format_size(free_bytes)} free"
             raise StorageFailedError(f"restoring it needs {sizes}", remedy="")
-        tell(f"restoring the files of version {version.version}")
-        files = self._root / "files"
+        self._tell(f"restoring the files of version {version.version}")
         # A process, because a thread could not be stopped during the daemon's rebuild, which may take an hour.
         line = [sys.executable, "-P", "-m", "patchswarm.daemon", "pull", "--json", f"--socket={self._client.socket}"]
-        line += [f"--stream={self._stream}", f"--version={version.version}", f"--out={files}"]
+        line += [f"--stream={self._stream}", f"--version={version.version}", f"--out={self._files}"]
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
             async with self._processes.run(line, child_environment(), stop_s=1, stdout=output, stderr=errors) as pull:
                 code = await pull.wait()
@@ -96,4 +126,4 @@ class OlderCopy:
             pulled = msgspec.json.decode(output.read(), type=_Pulled).version
         if pulled.manifest != version.manifest:
             raise UnknownVersionError("another version has taken its number", remedy="")
-        self._copy = _Copy(pulled, files)
+        self._copy = pulled

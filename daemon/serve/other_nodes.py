@@ -10,7 +10,8 @@ from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.schemas import VersionInfo
-from ..gateway.version_policy import Order
+from ..gateway.update.group_lease import Restore
+from ..gateway.version_policy import Applied, Order
 from .processes import Process
 
 FOLDER: Final = "model"
@@ -31,7 +32,8 @@ class NodeEnd:
 class OtherNodes:
     """The other nodes of an engine that has none. `Leader` has the real ones."""
 
-    count = 0
+    served = ""
+    """The manifest that the running engine has served last. No node needs its copy of another version any more."""
 
     def awaited(self, version: Order) -> tuple[str, bool] | None:
         """Name a node that is absent or lacks this version, and say whether that text is a figure of progress."""
@@ -41,6 +43,11 @@ class OtherNodes:
     def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
         """Return a context that leases the current version on all nodes. It raises LocalError."""
         return client.lease(version.stream, version.version if version.on_demand else None, attached=True)
+
+    def restoring(self, stream: str, version: Applied, own: Restore) -> AbstractAsyncContextManager[AsyncLease]:
+        """Return a context that holds an older version on all nodes, and here with `own`. It raises LocalError."""
+        del stream
+        return own(version)
 
     def folder(self, own: Path) -> Path:
         """Return the path under which every node finds its start folder."""

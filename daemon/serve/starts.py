@@ -1,8 +1,9 @@
 """Decide what follows a failed start: another try, the last good version, a wait for a newer version, or the end.
 
 Invariant: only failures that are the host's count towards `max_starts`, so no version ends `serve`. A failure is the
-host's if the engine fails on what has worked here or on what works elsewhere. A host on which no engine has started yet
-is blamed unless the error, or another host, points at the version.
+host's if an engine has started on the same version, here or elsewhere, or if the error is about the host. That a
+version was served shows nothing, because an update loads weights on which a warm-up fails. A host on which no engine
+has started yet is blamed unless the error, the weights or another host point at the version.
 
 There is no I/O and no clock here.
 """
@@ -28,6 +29,16 @@ _CHECKPOINT: Final = re.compile(
     r"|KeyError: '[\w.]+\.(weight|bias)\w*'"
 )
 """Errors of vLLM, SGLang and transformers that are about a checkpoint's files."""
+_VALUES: Final = re.compile(
+    r"\b(nans?|inf)\b|non-?finite|not finite|device-side assert|out of range float", re.IGNORECASE
+)
+"""Errors that the values of weights cause."""
+_HOST: Final = re.compile(
+    r"No (CUDA|HIP) GPUs|NVIDIA driver|CUDA driver|NVML|uncorrectable|busy or unavailable|invalid device ordinal"
+    r"|Failed to infer device type|Free memory on device|out of memory|No space left|Address already in use"
+    r"|ModuleNotFoundError|ImportError"
+)
+"""Errors that no values of weights cause. Another config may cause some of them."""
 
 
 class HostBrokenError(Exception):
@@ -42,12 +53,18 @@ class Failure:
     why: str
     fingerprint: str = ""
     """Of the version's files. It is empty if the version was refused in an update, and no start was tried."""
+    has_nan: bool = False
     certain: bool = False
     """A check found the fault in the version."""
     hopeless: bool = False
     """Another start on this version would end in the same way."""
     unrunnable: bool = False
     """The engine's program could not be run."""
+
+    @property
+    def suspects_values(self) -> bool:
+        """Whether the weights or the error suggest that training has diverged."""
+        return self.has_nan or bool(_VALUES.search(self.why))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +73,8 @@ class Elsewhere:
 
     served: bool = False
     """An engine serves it, or a later one."""
+    started: bool = False
+    """An engine has started on this very version."""
     refused: bool = False
     older: Applied | None = None
     """The newest version before it that an engine serves."""
@@ -130,13 +149,15 @@ class Starts:
                 self._useless.append(failure.version)
             elif not before.certain:
                 self.retry_at_s = now_s  # the newer version may have failed for the host's reason too
-        elif self.blames_host and (any_version or elsewhere.served or failure.version == self._started):
+        elif self.blames_host and (any_version or self._clears_version(failure, elsewhere)):
             self.failure = None
         else:
             is_final = failure.certain or failure.hopeless or self.exhausted
             self._tries = self._tries if self.is_like_failed(failure.version, failure.fingerprint) else 0
-            self._tries = max(self._tries + 1, _TRIES if is_final else 0)
-            delay_s = doubled(_RETRY_S, self._tries - _TRIES, _MAX_RETRY_S) if self._tries >= _TRIES else 0.0
+            is_plausible = elsewhere.served and not failure.suspects_values and self._is_like_started(failure)
+            tries = max(_TRIES, self._max_starts) if is_plausible else _TRIES  # a passing fault should cost no fallback
+            self._tries = max(self._tries + 1, tries if is_final else 0)
+            delay_s = doubled(_RETRY_S, self._tries - tries, _MAX_RETRY_S) if self._tries >= tries else 0.0
             self.failure, self.retry_at_s, self._fell_back = failure, now_s + delay_s, False
             self._guess = elsewhere.older or self._guess or elsewhere.previous
 
@@ -158,14 +179,25 @@ class Starts:
         return sorted(older, key=lambda each: each.order, reverse=True)
 
     def is_like_failed(self, version: Applied, fingerprint: str) -> bool:
-        """Return whether a version is the one that failed, or differs from it only in the values of its weights."""
+        """Return whether a version is the one that failed, or has the same fingerprint."""
         return self.failure is not None and (version == self.failure.version or fingerprint == self.failure.fingerprint)
 
+    def _is_like_started(self, failure: Failure) -> bool:
+        return self._started is None or failure.fingerprint == self._fingerprint
+
     def _is_hosts(self, failure: Failure, elsewhere: Elsewhere) -> bool:
+        names_host = bool(_HOST.search(failure.why))
+        if failure.suspects_values and not names_host:  # a warm-up that samples need not fail on them every time
+            return False
         if failure.version == self._started:
             return True
         if failure.certain:
             return False
         if self._started is None:
             return not (elsewhere.refused or _CHECKPOINT.search(failure.why))
-        return failure.fingerprint == self._fingerprint and (elsewhere.served or failure.version in self._good)
+        return self._is_like_started(failure) and (elsewhere.started or names_host)
+
+    def _clears_version(self, failure: Failure, elsewhere: Elsewhere) -> bool:
+        """Return whether a failure of the host would surely repeat on an older version."""
+        is_usual = elsewhere.served or failure.fingerprint == self._fingerprint
+        return failure.version == self._started or (is_usual and bool(_HOST.search(failure.why)))

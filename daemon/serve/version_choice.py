@@ -12,18 +12,18 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import structlog
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError
 from ..engines import tensor_names
-from ..errors import BadInputError, reason
-from ..gateway.update.serving import identity
+from ..errors import BadInputError
+from ..gateway.core.events import StartsFailed
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
-from ..gateway.version_policy import Applied
+from ..gateway.version_policy import Applied, identity
 from ..runtime.threads import first
 from .model_folder import Survey, survey
 from .older_copy import OlderCopy
@@ -42,7 +42,7 @@ def version_of(lease: AsyncLease) -> Applied:
 
 
 class VersionChoice:
-    """Use it with `async with`. Each start calls `lease` and `check`, and then `failed`, or `came_up` and `served`."""
+    """Each start calls `lease` and `check`, and then `failed`, or `came_up` and `served`."""
 
     def __init__(
         self,
@@ -59,22 +59,18 @@ class VersionChoice:
         self._copy, self._tell, self._bars, self._others = copy, tell, bars, others
         self._survey = Survey("", {})
         """Of the version that is being started."""
+        self._refused: object = None
+        """The last refusal in an update of which `starts` has been told."""
         self._unproven: Applied | None = None
         """The version on which the engine has come up, until it serves."""
         self._last: tuple[StartupFiles, Survey] | None = None
         """What the last engine came up on."""
 
-    async def __aenter__(self) -> Self:
-        await self._copy.remove()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._copy.remove()
-
     async def lease(self, holds: contextlib.AsyncExitStack) -> AsyncLease:
         """Lease the version to start on into `holds`, however long that takes. Raises HostBrokenError."""
         starts, insists = self._starts, False
-        if refused := self._updater.attempts.last_refused.pop(self._stream, None):
+        if (refused := self._updater.state.model.last_refused) and refused is not self._refused:
+            self._refused = refused
             starts.refused(identity(refused[0]), refused[1], time.monotonic())
         while True:
             lease = await lease_current(self._client, self._stream, holds, self._tell, self._bars, self._others)
@@ -109,7 +105,10 @@ class VersionChoice:
 
     async def failed(self, failure: Failure) -> None:
         """Record a failed start, and report it as a refusal of the version unless it is the host's fault."""
-        failure, starts = replace(failure, fingerprint=self._survey.fingerprint), self._starts
+        starts = self._starts
+        failure = replace(failure, fingerprint=self._survey.fingerprint, has_nan=self._survey.has_nan)
+        if failure.has_nan:
+            failure = replace(failure, why=f"{failure.why}; its weights contain NaN")
         starts.failed(failure, await self._ask_fleet(failure.version), time.monotonic())
         if starts.failure is None or not starts.blames_host:
             self._report(starts.failure)
@@ -130,28 +129,28 @@ class VersionChoice:
         self._starts.served(version)
         if self._starts.failure is None:
             self._report(None)
-        await self._copy.keep_only(version)
+        await self._copy.keep_only(version.manifest)
+        self._others.served = version.manifest
 
     def _report(self, failure: Failure | None, older: Applied | None = None) -> None:
         """Refuse the failed version. An engine on an `older` one is not stopped for those in between either."""
-        refused = self._updater.attempts.failed_start
-        refused.clear()
+        refused = {}
         if failure is not None:
-            held = map(identity, self._updater.serving.model.held)
+            held = map(identity, self._updater.context.model.held)
             between = [each for each in held if older and older.order < each.order < failure.version.order]
-            refused |= {each.manifest: failure.why for each in (failure.version, *between)}
+            refused = {each.manifest: failure.why for each in (failure.version, *between)}
+        self._updater.gate.dispatch(StartsFailed(refused))
 
     async def _older(self, holds: contextlib.AsyncExitStack) -> AsyncLease | str:
         """Return the last good version's files, or why there are none."""
-        if self._others.count:
-            return "an engine on several nodes does not go back to an older one"
         problems = []
         for version in self._starts.fallbacks():
             try:
-                return await self._copy.lease(version, holds, lambda text: self._tell(text, False))
-            except (LocalError, OSError) as error:
-                why = reason(error) if isinstance(error, OSError) else error.detail
-                problems.append(f"version {version.version} is not available ({why})")
+                return await holds.enter_async_context(
+                    self._others.restoring(self._stream, version, self._copy.holding)
+                )
+            except LocalError as error:
+                problems.append(f"version {version.version} is not available ({error.detail})")
         return next(iter(problems), "no older one is known to work")
 
     async def _await_other(self, seen: Applied) -> None:
@@ -163,7 +162,7 @@ class VersionChoice:
                     return
 
     async def _await_unlike(self, seen: Applied) -> None:
-        """Wait for a version that differs from the failed one in more than its weights."""
+        """Wait for a version with another fingerprint than the failed one."""
         while True:
             await self._await_other(seen)
             with contextlib.suppress(LocalError):
@@ -182,12 +181,14 @@ class VersionChoice:
         except LocalError:
             return Elsewhere()
         hosts = [host for host in hosts if host.online and host.epoch == version.epoch]
-        serving = {each.serving for host in hosts for each in host.gateways if each.ready and each.serving is not None}
+        ready = [each for host in hosts for each in host.gateways if each.ready]
+        serving = {each.serving for each in ready if each.serving is not None}
         older = [each for each in known if each.epoch == version.epoch and each.version < version.version]
         refused = {int(found[1]) for host in hosts if host.node != own and (found := _REFUSAL.search(host.problem))}
         newest = max(serving, default=-1)  # later versions share a fault until one is served, and not all are tried
         return Elsewhere(
             served=newest >= version.version,
+            started=any((each.serving, each.method) == (version.version, "start") for each in ready),
             refused=version.version in refused or any(newest < number < version.version for number in refused),
             older=next((each for each in older if each.version in serving), None),
             previous=next(iter(older), None),

@@ -79,7 +79,8 @@ async def release(holds: contextlib.AsyncExitStack) -> None:
 async def _other_streams(client: AsyncClient, stream: str) -> str:
     """Name the streams that exist, in case this one is misspelled."""
     with contextlib.suppress(LocalError):
-        if names := [each.stream for each in await client.streams() if each.stream != stream]:
+        names = [each.stream for each in (await client.cluster_streams()).streams if not each.deleted]
+        if names and stream not in names:
             return f"; so far the cluster has only {', '.join(names[:8])}"
     return ""
 

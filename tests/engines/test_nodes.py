@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 
@@ -110,6 +111,7 @@ async def test_an_engine_on_two_nodes_takes_deltas_and_restarts_as_a_whole(setup
     old = leader.keeper_of("--nnodes") + descendants(engine.nodes[1].process.pid)
     engine.nodes[1].process.kill()
     await leader.until(lambda: not alive(old))
+    await leader.until(lambda: "is gone" in leader.log)
     assert (await leader.ask("/health"))[0] == 503
     await engine.start(1)
     await leader.serving(5, starts=2)
@@ -118,6 +120,14 @@ async def test_an_engine_on_two_nodes_takes_deltas_and_restarts_as_a_whole(setup
     assert (move["method"], move["checked"]) == ("delta", False), move
     assert await engine.generate(6) == fresh
 
+    if setup.startswith("vllm-tp2"):
+        config = json.loads((second / "config.json").read_text())
+        (second / "config.json").write_text(json.dumps(config | {"model_type": "qwen9"}))
+        engine.head.publish(second, "qwen")
+        await leader.serving(6, starts=3)
+        assert await engine.generate(6) == fresh, "both nodes have gone back to the last good version"
+        await engine.update(third, 8)
+        assert await engine.generate(8) == updated
     if "pp2" in setup:
         await freeze(engine)
     everything = [pid for node in engine.nodes.values() for pid in descendants(node.process.pid)]

@@ -46,11 +46,11 @@ def command_of(pid):
 class Serve:
     """One `patchswarm serve`. The engine's output is in `output`, and the rest in `log`."""
 
-    def __init__(self, folder, arguments, environment, within_s=120):
+    def __init__(self, folder, arguments, environment, within_s=120, command=(COMMAND,)):
         self.url, self._within_s = f"http://127.0.0.1:{free_port()}", within_s
         name = uuid.uuid4().hex[:4]
         self._output, self._log = folder / f"engine-{name}.log", folder / f"serve-{name}.log"
-        line = [COMMAND, "serve", "--gateway-listen", self.url.removeprefix("http://"), *map(str, arguments)]
+        line = [*command, "serve", "--gateway-listen", self.url.removeprefix("http://"), *map(str, arguments)]
         with self._output.open("wb") as output, self._log.open("wb") as log:
             self.process = subprocess.Popen(
                 line, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=log

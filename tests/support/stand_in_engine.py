@@ -3,8 +3,8 @@
 It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
 `--hold FILE`, it finishes no start or request while that file exists. With a `--node-rank` above 0, it only prints the
 weights that it started on. It also fails as the JSON in the file of `--fail FILE` says, or else the key `fail` in the
-model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. With `--stall N`,
-a request for N tokens makes three, and then waits to be aborted.
+model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. `weights` lists the
+only versions on which it fails. With `--stall N`, a request for N tokens makes three, and then waits to be aborted.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import asyncio
 import json
 import os
 import signal
+import struct
 import subprocess
 import sys
 import time
@@ -33,10 +34,22 @@ def say(**event):
     print(json.dumps(event), flush=True)
 
 
+def read_weights(path):
+    """The number in weights.txt, or the version in the slot's name. A restored copy has it as its last float."""
+    if (Path(path) / "weights.txt").exists():
+        return int((Path(path) / "weights.txt").read_text())
+    file = next(Path(path).glob("*.safetensors")).resolve()
+    if file.parent.name == "files":
+        return int(*struct.unpack("<f", file.read_bytes()[-4:]))
+    return int(file.parent.name.removeprefix("v"))
+
+
 def fail_as_told(given):
     config = Path(given.model_path or given.model, "config.json")
     told = json.loads(config.read_text()).get("fail") if config.exists() else None
     if told := json.loads(given.fail.read_text()) if given.fail and given.fail.exists() else told:
+        if "weights" in told and read_weights(config.parent) not in told["weights"]:
+            return
         print(told.get("error", ""), file=sys.stderr, flush=True)
         if "exit" not in told:
             time.sleep(600)
@@ -50,12 +63,6 @@ async def run(given):
     from aiohttp import web
 
     from daemon.gateway.drivers import contract_sglang, contract_vllm
-
-    def read_weights(path):
-        """The number in weights.txt or, for a real checkpoint, the version in the name of its slot."""
-        if (Path(path) / "weights.txt").exists():
-            return int((Path(path) / "weights.txt").read_text())
-        return int(next(Path(path).glob("*.safetensors")).resolve().parent.name.removeprefix("v"))
 
     def reload(path):
         say(reloaded=path)

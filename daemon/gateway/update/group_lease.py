@@ -21,6 +21,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Annotated, Any, Final, Self, TypeVar
@@ -34,6 +35,7 @@ from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
 from ...runtime.threads import cancellable
 from ..errors import GroupNotReadyError, GroupRefusedError
+from ..version_policy import Applied
 from .links import Links
 
 PATH: Final = "/patchswarm/holds"
@@ -49,10 +51,12 @@ DETACHED_S: Final = 2.0
 DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+Restore = Callable[[Applied], AbstractAsyncContextManager[AsyncLease]]
+"""Holds the files of a version that may have left the slots. Raises LocalError."""
 T = TypeVar("T")
 
 
-class Hold(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Hold(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Body of POST: the version to hold, and for how long to wait until it is committed there."""
 
     stream: Name
@@ -61,6 +65,7 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     manifest: Name
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = HOLD_WAIT_S
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = TTL_S
+    restore: bool = False
 
 
 class Renewal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -119,8 +124,12 @@ class _Leases:
         self._on_voided = on_voided
         self._late: set[asyncio.Task[None]] = set()
 
+    def of(self, wanted: VersionInfo | Hold, restore: Restore | None) -> AbstractAsyncContextManager[AsyncLease]:
+        version = Applied(wanted.epoch, wanted.version, wanted.manifest)
+        return restore(version) if restore else self._take(wanted.stream, wanted.version)
+
     @contextlib.asynccontextmanager
-    async def take(self, stream: str, version: int) -> AsyncIterator[AsyncLease]:
+    async def _take(self, stream: str, version: int) -> AsyncIterator[AsyncLease]:
         lease = await self._client.lease(stream, version, TTL_S, attached=True).__aenter__()
         try:
             yield lease
@@ -153,7 +162,7 @@ class _Leases:
             except DAEMON_DOWN:
                 continue
             except LocalError as error:  # the files of an expired lease are never written again
-                if self._on_voided and isinstance(error, LeaseGoneError) and "voided" in str(error):
+                if self._on_voided and isinstance(error, LeaseGoneError) and error.voided:
                     self._on_voided(lease.info.stream, lease.version)
             return
 
@@ -183,19 +192,17 @@ class Group:
         self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout())  # each call has one
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        assert self._session is not None
+    async def __aexit__(self, *_: object) -> None:
         await self._leases.close()
-        await self._session.close()
+        await self._open_session.close()
 
     @contextlib.asynccontextmanager
-    async def holding(self, version: VersionInfo) -> AsyncIterator[AsyncLease]:
+    async def holding(self, version: VersionInfo, restore: Restore | None = None) -> AsyncIterator[AsyncLease]:
         """The version, held on this host and on every other, at one path, for as long as the context lasts.
 
         Raises GroupNotReadyError naming the host that does not hold it, and LocalError for this one; leaving raises
         either when a hold was lost on the way. An error that is already under way is not replaced.
+        With `restore`, which is for this host, every host restores the files if they have left its slots.
         """
         async with contextlib.AsyncExitStack() as stack:
             here = await stack.enter_async_context(contextlib.AsyncExitStack())
@@ -206,12 +213,12 @@ class Group:
             leases: list[AsyncLease] = []
 
             async def take_here() -> None:
-                leases.append(await here.enter_async_context(self._leases.take(version.stream, version.version)))
+                leases.append(await here.enter_async_context(self._leases.of(version, restore)))
                 if leases[0].info.manifest != version.manifest:
                     raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
 
-            if version.on_demand:  # all hosts rebuild at the same time
-                await _all([take_here(), *(remote.take() for remote in remotes)])
+            if version.on_demand or restore:  # all hosts rebuild at the same time
+                await _all([take_here(), *(remote.take(restore=bool(restore)) for remote in remotes)])
             else:
                 await take_here()
                 await _all(remote.take() for remote in remotes)
@@ -298,11 +305,11 @@ class RemoteHold:
     async def __aenter__(self) -> Self:
         return self
 
-    async def take(self) -> None:
+    async def take(self, *, restore: bool = False) -> None:
         """Ask for the hold. Raises GroupNotReadyError."""
         version = self._version
         ask = Hold(stream=version.stream, epoch=version.epoch, version=version.version, manifest=version.manifest)
-        asking = asyncio.create_task(self._call("POST", PATH, ask, REPAIR_S))
+        asking = asyncio.create_task(self._call("POST", PATH, msgspec.structs.replace(ask, restore=restore), REPAIR_S))
         try:
             while not (await asyncio.wait([asking], timeout=HOLD_WAIT_S))[0]:
                 # Its daemon may be rebuilding the files. The host gets the time for as long as it answers.
@@ -409,8 +416,8 @@ async def _call(
 class HoldBook:
     """The holds that this host keeps for the leader of its group. A hold that is not renewed in time ends."""
 
-    def __init__(self, client: AsyncClient, links: Links | None = None) -> None:
-        self._client, self._links = client, links
+    def __init__(self, client: AsyncClient, links: Links | None = None, restore: Restore | None = None) -> None:
+        self._client, self._links, self._restore = client, links, restore
         self._leases = _Leases(client)
         self._emptied = asyncio.Event()
         self._detached: set[str] = set()
@@ -423,7 +430,7 @@ class HoldBook:
         """Hold a version as soon as it is committed here. Raises LocalError."""
         await self._client.wait(ask.stream, ask.version, ask.wait_s, epoch=ask.epoch)
         async with contextlib.AsyncExitStack() as stack:
-            lease = await stack.enter_async_context(self._leases.take(ask.stream, ask.version))
+            lease = await stack.enter_async_context(self._leases.of(ask, self._restore if ask.restore else None))
             if lease.info.manifest != ask.manifest:
                 raise LocalError(
                     f"version {ask.version} of {ask.stream!r} is {lease.info.manifest} on this host",

@@ -2,6 +2,9 @@
 
 Invariant: all processes of one start read one version, which is held on every node until the engine has loaded it. The
 next start begins only when no node in contact runs a process of the last one.
+
+A member that is silent makes the engine unready, and one that stays silent ends the start. A member whose port refuses
+connections ends it at once: its `serve` is gone, and its part of the engine does not outlive that.
 """
 
 from __future__ import annotations
@@ -23,21 +26,27 @@ from ...client.aio_client import AsyncClient, AsyncLease
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...config.units import format_address, format_duration
+from ...gateway.core.events import Diagnosed
+from ...gateway.core.state import Fault
 from ...gateway.errors import GroupNotReadyError
 from ...gateway.server import listening
-from ...gateway.update.group_lease import Member
+from ...gateway.update.group_lease import Member, Restore
 from ...gateway.update.links import Links
 from ...gateway.update.updater import Updater
+from ...gateway.version_policy import Applied
 from ...gateway.version_policy import Order as Version
 from ..other_nodes import FOLDER, NodeEnd, OtherNodes
 from ..placement import Placement
 from ..processes import Process, describe_exit
 from .credentials import Credentials, node_of
 from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
+from .ranks import Ranks
 from .roster import Roster
 
 _log: Final = structlog.get_logger(__name__)
 
+_LATE_S: Final = 1.5 * REPORT_S
+"""After this long without a report, a member's port is tried."""
 _QUIET_S: Final = 6 * REPORT_S
 """A member that has not reported for this long may be gone."""
 _BEHIND_S: Final = 5.0
@@ -59,6 +68,9 @@ class Seat(Member):
         self.node = ""
         self.ordered = ""
         """The start that the answer to its last report named."""
+        self.is_gone = False
+        """Whether its port has refused a connection since its last report."""
+        self._address = ""
         self._heard_s = 0.0
         self._news = asyncio.Event()
 
@@ -66,6 +78,13 @@ class Seat(Member):
     def silent_s(self) -> float:
         """Seconds since its last report."""
         return time.monotonic() - self._heard_s
+
+    @property
+    def silence(self) -> str:
+        """Says that the member is out of contact, or ""."""
+        if self.report is None or not (self.is_gone or self.silent_s > _QUIET_S):
+            return ""
+        return f"{self.name} {'has left' if self.report.leaving else 'is gone' if self.is_gone else 'does not answer'}"
 
     @property
     def state(self) -> str:
@@ -77,17 +96,26 @@ class Seat(Member):
         """Whether it runs a process, or has been told to and has not reported since."""
         return self.report is not None and (self.report.running or self.ordered not in {"", self.report.start})
 
-    def hear(self, node: str, report: Report, url: str) -> None:
+    def hear(self, node: str, report: Report, address: str) -> None:
         """Record a report that was accepted."""
+        self._address, self.is_gone = address, False
+        url = f"https://{format_address(address, report.port)}"
         self.name, self.url, self.token = f"node {self.rank} ({report.host})", url, report.token
         if self.report is None or self.report.life != report.life:
             _log.info("node joined", rank=self.rank, host=report.host, node=node[:10])
         self.node, self.report, self.refusal, self._heard_s = node, report, "", time.monotonic()
         self._news.set()
 
+    async def watch(self) -> None:
+        """Keep `is_gone` up to date until cancelled."""
+        while True:
+            await asyncio.sleep(REPORT_S / 2)
+            if (report := self.report) and _LATE_S < self.silent_s < SILENT_S and not self.is_gone:
+                self.is_gone = await _refuses(self._address, report.port) and report is self.report
+
     def is_open_to(self, node: str, report: Report) -> bool:
         """Return whether a claim may have the seat. No other node can push out one that is in contact."""
-        if self.report is None or (node, report.life) == (self.node, self.report.life):
+        if self.report is None or self.is_gone or (node, report.life) == (self.node, self.report.life):
             return True
         return self.silent_s > (_QUIET_S if node == self.node or self.report.leaving else SILENT_S)
 
@@ -99,10 +127,9 @@ class Seat(Member):
     @property
     def absence(self) -> str:
         """Why nothing can start on the member, or ""."""
-        if self.report is None or self.silent_s > _QUIET_S:
-            gone = self.report and ("has left" if self.report.leaving else "does not answer")
+        if self.report is None or self.silence:
             new = f"has not joined with --node-rank {self.rank} and this node's --group-port"
-            return f"{self.name} {self.refusal or gone or new}"
+            return f"{self.name} {self.refusal}" if self.refusal else self.silence or f"{self.name} {new}"
         return f"{self.name} is stopping" if self.report.leaving or self.may_run else ""
 
     async def until_committed(self, version: VersionInfo) -> None:
@@ -115,8 +142,18 @@ class Seat(Member):
                 raise GroupNotReadyError(f"{self.name} does not answer") from None
 
 
+async def _refuses(address: str, port: int) -> bool:
+    """Return whether a host says that nothing listens on a port. A cut link or a frozen process does not."""
+    try:
+        async with asyncio.timeout(_QUIET_S):
+            (await asyncio.open_connection(address, port))[1].close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 class Leader(OtherNodes):
-    """The first node's side. Give `seats` to the gateway, and then enter `leading`."""
+    """The first node's side. Give `seats` to the gateway, run their `watch`, and enter `leading`."""
 
     def __init__(
         self,
@@ -126,8 +163,9 @@ class Leader(OtherNodes):
         links: Links,
         client: AsyncClient,
         grace_s: float,
+        ranks: Ranks,
     ) -> None:
-        self.count = placement.count - 1
+        self._ranks = ranks
         self.seats = tuple(Seat(rank) for rank in range(1, placement.count))
         self._placement, self._settings, self._credentials = placement, settings, credentials
         self._links, self._roster, self._grace_s = links, Roster(client, credentials.node), grace_s
@@ -139,8 +177,8 @@ class Leader(OtherNodes):
     @contextlib.asynccontextmanager
     async def leading(self, port: int, updater: Updater) -> AsyncIterator[None]:
         """Take the members' reports on a port. Raises InUseError."""
-        self._updater, note = updater, updater.serving.note
-        updater.serving.note = lambda: self._laggard() or note()
+        self._updater = updater
+        updater.notes.append(self._laggard)
         app = web.Application(client_max_size=_BODY_BYTES)
         app.router.add_post(PATH, self._answer)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=REPORT_S)
@@ -168,6 +206,10 @@ class Leader(OtherNodes):
 
     def _admit(self, node: str, report: Report, address: str) -> Order | Refusal:
         seat = next((each for each in self.seats if each.rank == report.rank), None)
+        is_known = node == self._credentials.node or (seat is not None and node == seat.node)
+        peer = self._roster.peers.get(node)
+        if not (is_known or (peer and self._ranks.admits(peer, report.rank, report.proof))):
+            return Refusal(f"nothing shows that this node belongs to its engine; {self._ranks.remedy}")
         for name, own in self._settings.items():
             if (theirs := report.settings.get(name, own)) != own:
                 reason = f"has {name} {theirs}, but node 0 has {own}"
@@ -179,18 +221,18 @@ class Leader(OtherNodes):
             return Refusal(f"the engine has no other node of rank {report.rank}", final=True)
         if not seat.is_open_to(node, report):
             return Refusal(f"{seat.name} has this --node-rank")
-        seat.hear(node, report, f"https://{format_address(address, report.port)}")
+        seat.hear(node, report, address)
+        if not report.leaving:  # its replacement may enroll meanwhile
+            self._ranks.held(seat.rank, node, time.time())
         order = self._order if self._lives.get(seat.rank) == report.life else Order()
         seat.ordered = order.start
-        return order
+        return msgspec.structs.replace(order, served=self.served)
 
     def _laggard(self) -> str:
         """Name a member that keeps the running engine from this node's newest version."""
-        model = self._updater.serving.model
+        model = self._updater.context.model
         for seat in self.seats if self._order.start else ():
-            if seat.silent_s > _QUIET_S:
-                return f"{seat.name} does not answer"
-            if seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
+            if not seat.silence and seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
                 return f"{seat.name} is behind" + (seat.state and f": {seat.state}")
         return ""
 
@@ -202,13 +244,29 @@ class Leader(OtherNodes):
         behind = (f"{seat.name}: {seat.state or 'fetching'}" for seat in self.seats if seat.lacks(version))
         return next(((f"waiting for {text}", True) for text in behind), None)
 
-    @contextlib.asynccontextmanager
-    async def holding(self, client: AsyncClient, version: VersionInfo) -> AsyncIterator[AsyncLease]:
+    def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
         """Hold the version on all nodes, which rebuild it at the same time. A hold that fails is a lease that fails."""
         del client
+        return self._holding(version, None)
+
+    def restoring(self, stream: str, version: Applied, own: Restore) -> AbstractAsyncContextManager[AsyncLease]:
+        """Hold an older version on all nodes, which restore it at the same time. A node of 0.3.0 refuses that."""
+        info = VersionInfo(
+            stream=stream,
+            epoch=version.epoch,
+            version=version.version,
+            label=version.label,
+            manifest=version.manifest,
+            size_bytes=0,
+            proven=False,
+        )
+        return self._holding(info, own)
+
+    @contextlib.asynccontextmanager
+    async def _holding(self, version: VersionInfo, restore: Restore | None) -> AsyncIterator[AsyncLease]:
         self._lives = {seat.rank: seat.report.life for seat in self.seats if seat.report}
         try:
-            async with self._updater.context.group.holding(version) as lease:
+            async with self._updater.context.group.holding(version, restore) as lease:
                 yield lease
         except GroupNotReadyError as error:
             raise LocalError(error.args[0], remedy=error.remedy) from None
@@ -226,29 +284,32 @@ class Leader(OtherNodes):
                 try:
                     yield process
                 finally:
-                    self._order = Order()
+                    self._order, self.served = Order(), ""
         finally:
             until_s = time.monotonic() + _STOP_S
             while time.monotonic() < until_s and any(  # noqa: ASYNC110 -- silence has no event
-                seat.may_run and seat.silent_s < _QUIET_S for seat in self.seats
+                seat.may_run and not seat.silence for seat in self.seats
             ):
                 await asyncio.sleep(_POLL_S)
 
     async def ended(self) -> NodeEnd:
         """Wait for the end of a member's part. If it leaves in order, running requests get their grace period first."""
-        while not (end := next(filter(None, map(self._end_of, self.seats)), None)):  # noqa: ASYNC110 -- as above
+        while not (end := next(filter(None, map(self._end_of, self.seats)), None)):
+            why = next((seat.silence for seat in self.seats if seat.silence), "")
+            if why != self._updater.state.why(Fault.NODE):
+                self._updater.gate.dispatch(Diagnosed(Fault.NODE, why))
             await asyncio.sleep(_POLL_S)
-        if any(seat.report and seat.report.leaving and seat.report.running for seat in self.seats):
-            self._updater.serving.take_down(end.why)
-            await self._updater.context.gate.drain(self._grace_s)
+        is_whole = not any(seat.is_gone for seat in self.seats)
+        if is_whole and any(seat.report and seat.report.leaving and seat.report.running for seat in self.seats):
+            await self._updater.gate.take_down(end.why, self._grace_s)
         return end
 
     async def suspect(self) -> NodeEnd | None:
         """Wait for one more report from each member, and return the end of one that has gone."""
         began_s = time.monotonic()
         while waiting := [seat for seat in self.seats if seat.silent_s > time.monotonic() - began_s - REPORT_S]:
-            if time.monotonic() - began_s > _QUIET_S:
-                return NodeEnd(f"{waiting[0].name} does not answer")
+            if silence := next((seat.silence for seat in waiting if seat.silence), ""):
+                return NodeEnd(silence)
             await asyncio.sleep(_POLL_S)
         return next(filter(None, map(self._end_of, self.seats)), None)
 
@@ -256,6 +317,8 @@ class Leader(OtherNodes):
         report = seat.report
         if report is None or report.life != self._lives.get(seat.rank):
             return NodeEnd(f"{seat.name} has restarted")
+        if seat.is_gone:
+            return NodeEnd(seat.silence)
         if report.leaving:
             return NodeEnd(f"{seat.name} is stopping")
         if report.start == self._order.start and not report.running:

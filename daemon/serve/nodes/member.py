@@ -29,6 +29,7 @@ from ...runtime.threads import finish
 from .. import model_folder
 from ..engine import STOP_S
 from ..engine_command import EngineCommand
+from ..older_copy import OlderCopy
 from ..other_nodes import FOLDER
 from ..processes import Processes, describe_exit
 from ..weights import describe
@@ -68,7 +69,10 @@ class MemberNode:
         client: AsyncClient,
         group_port: int,
         report: Callable[[str], None],
+        copy: OlderCopy,
+        proof: str,
     ) -> None:
+        self._copy = copy
         self._command, self._credentials, self._links, self._client = command, credentials, links, client
         self._leader, self._report = format_address(command.placement.leader, group_port), report
         self._state = Report(
@@ -78,6 +82,7 @@ class MemberNode:
             settings=dict(settings),
             port=1,
             token=secrets.token_hex(32),
+            proof=proof,
         )
         self._roster = Roster(client, credentials.node)
         self._order = Order()
@@ -95,6 +100,7 @@ class MemberNode:
             token=self._state.token,
             access=Access(tls=self._credentials.server),
             links=self._links,
+            restore=self._copy.holding,
             early=given.early,
             grace_s=0.0,
         )
@@ -183,9 +189,9 @@ class MemberNode:
             return Refusal(f"its answer cannot be read: {error}")
 
     def _obey(self, order: Order) -> None:
-        if order != self._order:
-            self._order = order
+        if order.start != self._order.start:
             self._ordered.set()
+        self._order = order
 
     async def run_engine(self, processes: Processes, folder: Path, port: int) -> None:
         """Run one process for each start that the leader orders, until cancelled."""
@@ -214,7 +220,8 @@ class MemberNode:
         _log.info(f"starting {self._command.kind} on version {order.version}")
         line = self._command.line(self._links.put(FOLDER, folder), port)
         async with processes.run(line, self._command.environment(), stop_s=STOP_S, tail=True) as process:
-            while self._order == order:
+            while self._order.start == order.start:
+                await self._copy.keep_only(self._order.served or order.manifest)
                 if (code := await process.wait_for(REPORT_S / 2)) is not None:
                     return code, await process.cause(self._command.keys)
         return None, ""

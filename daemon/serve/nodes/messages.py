@@ -47,6 +47,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     cause: _Text = ""
     leaving: bool = False
     """It was told to stop, and waits for the leader to drain the engine."""
+    proof: _Word = ""
+    """Shows that it has the secret of the engine's nodes."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +59,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 0
     manifest: _Word = ""
     """The version to start on, which the leader holds on the member."""
+    served: _Word = ""
+    """The manifest that this start has served last."""
 
 
 class Refusal(msgspec.Struct, frozen=True):

@@ -4,6 +4,8 @@
 # The token is not in this file. Each new home spends one use of it. On the head: patchswarm invite --uses 100 --ttl 30d,
 # and then
 #     kubectl create secret generic patchswarm-join --from-literal=token=TOKEN
+# If other hosts have that token too, keep them from taking a rank of this engine:
+#     kubectl create secret generic patchswarm-group --from-literal=token="$(openssl rand -hex 16)"
 apiVersion: v1
 kind: Service
 metadata:
@@ -73,6 +75,8 @@ spec:
             - {name: PATCHSWARM_HOME, value: /var/lib/patchswarm/home} # the volume's own root belongs to root
             - name: PATCHSWARM_JOIN_TOKEN
               valueFrom: {secretKeyRef: {name: patchswarm-join, key: token}}
+            - name: PATCHSWARM_GROUP_TOKEN
+              valueFrom: {secretKeyRef: {name: patchswarm-group, key: token, optional: true}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - name: POD_INDEX

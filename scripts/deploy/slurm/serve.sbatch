@@ -132,6 +132,9 @@ if ((SLURM_JOB_NUM_NODES > 1)); then
   [[ $(scontrol show job "$(job_id)") == *OverSubscribe=NO* ]] && seed=$UID
   port=$(free_ports 100 10000 "$seed") || exit # SGLang takes a port for each rank, after the one that it is given
   options=(--group-port "$port" "${options[@]}")
+  # Only this job's tasks may take a rank, although other jobs have the same join token.
+  PATCHSWARM_GROUP_TOKEN=$(head -c 24 /dev/urandom | base64) || refuse "cannot make a token for the job's nodes"
+  export PATCHSWARM_GROUP_TOKEN
   spanning=(--nnodes "$SLURM_JOB_NUM_NODES")
   if [[ $engine == sglang ]]; then
     [[ $address == *:* ]] && address=[$address]

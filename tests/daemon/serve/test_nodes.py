@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.homes import make_head
+from support.released import FOURTH, released_command
 from support.serving import Serve, alive, descendants
 
 from patchswarm.daemon.cli.app import main
@@ -27,23 +28,28 @@ from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.daemon.serve.nodes.leader import Leader
 from patchswarm.daemon.serve.nodes.messages import PATH, Order, Report
+from patchswarm.daemon.serve.nodes.ranks import VARIABLE, GroupKey, Ranks
 from patchswarm.daemon.serve.other_nodes import NodeEnd
 from patchswarm.daemon.serve.placement import Placement
 
 from .test_command import REQUEST, events, generated, publish
 
 
+def invite(head, uses=1):
+    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=uses)
+
+
 @pytest.fixture
 def node(head, root):
     """Start `serve` with a rank. Each name has a home of its own."""
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=8)
+    token = invite(head, 8)
     port, engines = free_port(), stand_in_engine.install(root / "env")
 
-    def start(rank, *more, name=None, engine=()):
+    def start(rank, *more, name=None, engine=(), token=token, **how):
         line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", engines, "--home", root / (name or f"n{rank}")]
         line += ["--join", token, "--site", "b", "--listen", "", "--group-port", port, *more, "--"]
         line += ["--nnodes", "2", "--node-rank", rank, "--master-addr", "127.0.0.1", *engine]
-        return Serve(root, line, clean_environment() | {"HOME": str(root)})
+        return Serve(root, line, clean_environment() | {"HOME": str(root)}, **how)
 
     start.port = port
     yield start
@@ -176,20 +182,23 @@ async def test_the_first_node_stops_in_order_during_a_start(head, root, node):
 
 
 @pytest.mark.parametrize("rebuild", [pytest.param("each-step", marks=pytest.mark.extended), "on-demand"])
-async def test_the_nodes_wait_out_a_bad_version_and_start_on_the_next_good_one(head, root, node, rebuild):
+async def test_the_nodes_return_to_the_last_good_version_and_take_the_next_good_one(head, root, node, rebuild):
     options = ("--max-starts", "1", "--rebuild", rebuild)
     await publish(head, root, 1)
     async with node(0, *options) as first, node(1, *options) as second:
         await first.serving(1)
         await publish(head, root, 2, {"rope_theta": 2, "fail": {"exit": 1, "error": "ValueError: no qwen9"}})
-        await first.until(lambda: "waiting for a newer version" in first.log)
+        await first.serving(1, starts=2)
+        await second.until(lambda: weights(second) == [1, 1])
+        assert await generated(first) == (1, 1)
+        assert rebuild == "each-step" or len(list(root.glob("n?/serve/.*.older"))) == 2
         named = r"version 2 cannot be loaded: .*exited with code 1: ValueError: no qwen9"
         await until_fleet(head, lambda table: re.search(named, table))
         line = ["wait", "--timeout", "0", "--stream", "qwen", "--home", str(head.home.root)]
         assert re.search(named, (await asyncio.to_thread(CliRunner().invoke, main, line)).output)
         await publish(head, root, 3)
         await first.serving(3, starts=2)
-        await second.until(lambda: weights(second) == [1, 3])
+        await second.until(lambda: not list(root.glob("n?/serve/.*.older")))
         assert await generated(first) == (3, 3)
         await until_fleet(head, lambda table: "cannot" not in table)
 
@@ -214,7 +223,9 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
             with pytest.raises(aiohttp.ClientError):
                 await post(context)
         status, reason = await post(head.identity.client_tls())
-        assert (status, reason.endswith("has this --node-rank")) == (409, True)
+        assert (status, "belongs to its engine" in reason) == (409, True)
+        async with node(1, name="spare") as spare:
+            await spare.until(lambda: "has this --node-rank" in spare.log)
         assert await generated(first) == (1, 1)
         await second.until(lambda: weights(second) == [1])
 
@@ -226,28 +237,131 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         await second.until(lambda: "this node was revoked" in second.log)
 
 
-async def test_a_node_that_has_given_up_its_part_ends_the_start():
+async def unready(serve):
+    """Wait until a gateway is not ready, and return why."""
+    async with asyncio.timeout(50):
+        while (answer := await serve.ask("/health"))[0] == 200:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+    return " ".join(answer[1]["reasons"])
+
+
+@pytest.mark.extended
+async def test_a_silent_node_makes_the_engine_unready_and_only_a_killed_one_stops_it(head, root, node):
+    await publish(head, root, 1)
+    async with node(0) as first, node(1) as second:
+        await first.serving(1)
+        engine = first.keeper_of("--port")
+        second.process.send_signal(signal.SIGSTOP)
+        assert re.search(r"node 1 \(.*\) does not answer", await unready(first))
+        assert (await first.ask("/v1/completions", REQUEST))[0] == 503
+        second.process.send_signal(signal.SIGCONT)
+        await first.serving(1)
+        assert (await generated(first), alive(engine)) == ((1, 1), sorted(engine))
+
+        second.process.kill()
+        assert re.search(r"node 1 \(.*\) is gone", await unready(first))
+        await until_fleet(head, lambda table: "is gone" in table)
+        await first.until(lambda: not alive(engine))
+
+
+@pytest.mark.extended
+async def test_a_vacant_rank_goes_to_a_replacement_and_not_to_another_member(head, root, node):
+    await publish(head, root, 1)
+    async with node(0) as first, node(1, name="other", token=invite(head)) as other:
+        await other.until(lambda: "start it with node 0's join token" in other.log)
+        async with node(1) as second:
+            await first.serving(1)
+            await second.until(lambda: weights(second) == [1])
+        await first.until(lambda: "is gone" in first.log)
+        async with node(1, name="new", token=invite(head)) as new:
+            await first.serving(1, starts=2)
+            await new.until(lambda: weights(new) == [1])
+            first.process.kill()
+            await first.ended()
+            async with node(0) as again:
+                await again.serving(1)
+                await new.until(lambda: weights(new) == [1, 1])
+        assert weights(other) == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("old", [0, 1])
+async def test_a_node_of_the_last_release_works_with_one_of_this(head, root, node, old):
+    await publish(head, root, 1)
+    async with node(old, command=released_command(FOURTH)) as released, node(1 - old) as current:
+        first = current if old else released
+        await first.serving(1)
+        await publish(head, root, 2)
+        await first.serving(2)
+        await publish(head, root, 3, {"rope_theta": 2, "fail": {"exit": 2}})
+        await first.until(lambda: "waiting for a newer version" in first.log)
+        await publish(head, root, 4)
+        await first.serving(4, starts=2)
+        assert await generated(first) == (4, 4)
+
+
+def peer(node="n", site="b", invite="", enrolled_at=None):
+    return SimpleNamespace(node=node, site=site, invite=invite, enrolled_at=enrolled_at)
+
+
+@pytest.mark.parametrize("is_required", [False, True])
+def test_a_rank_needs_evidence_and_with_a_group_token_only_that_counts(root, is_required):
+    key = GroupKey(secret=b"s", is_required=is_required)
+    before = Ranks(key, "own", "b", root / "ranks")
+    before.held(1, "former", 100)
+    before.save()
+    ranks = Ranks(key, "own", "b", root / "ranks")
+    proofs = key.proof("n"), key.proof("former"), GroupKey(secret=b"t").proof("n"), ""
+    assert [ranks.admits(peer(), 1, proof) for proof in proofs] == [True, False, False, False]
+    for each, rank in (peer("former"), 1), (peer(invite="own"), 1), (peer(enrolled_at=101), 1), (peer(), 2):
+        assert ranks.admits(each, rank, "") != is_required
+    for each, rank in (peer(invite="x", enrolled_at=99), 1), (peer(site="c", enrolled_at=101), 1), (peer(site="c"), 2):
+        assert not ranks.admits(each, rank, "")
+
+
+@pytest.mark.parametrize(("uses", "has_joined", "admits"), [(2, False, False), (1, False, True), (2, True, True)])
+def test_the_first_claim_is_trusted_only_if_the_nodes_may_have_joined_one_by_one(root, uses, has_joined, admits):
+    token, file = invite(make_head(root / "head"), uses), root / "ranks"
+    Ranks(GroupKey.of(token, has_joined=has_joined), "", "b", file).save()
+    assert Ranks(GroupKey.of(token, has_joined=True), "", "b", file).admits(peer(), 1, "") == admits
+    file.write_text("{")
+    assert not Ranks(GroupKey(), "", "b", file).admits(peer(), 1, "")
+
+
+def test_a_group_token_must_not_be_short(monkeypatch):
+    monkeypatch.setenv(VARIABLE, "x" * 16 + "\n")
+    assert GroupKey.of(None, has_joined=True) == GroupKey(secret=b"x" * 16, is_required=True)
+    monkeypatch.setenv(VARIABLE, "")
+    with pytest.raises(BadInputError, match="fewer than 16"):
+        GroupKey.of(None, has_joined=True)
+
+
+@pytest.fixture
+def leader(root):
+    ranks = Ranks(GroupKey(), "", "b", root / "ranks")
+    return Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0, ranks)
+
+
+async def test_a_node_that_has_given_up_its_part_ends_the_start(leader):
     """It does so when it gets no answers for a minute, although its own reports may still arrive."""
-    leader = Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0)
     leader._lives, leader._order = {1: "x"}, Order(start="s")
     report = Report(rank=1, life="x", host="h", settings={}, port=1, token="t")
     for start, running, why in ("", False, None), ("s", True, None), ("s", False, "node 1 (h) has lost contact"):
-        leader._admit("other", msgspec.structs.replace(report, start=start, running=running), "::1")
+        leader._admit("own", msgspec.structs.replace(report, start=start, running=running), "::1")
         assert leader._end_of(leader.seats[0]) == (why and NodeEnd(why))
 
 
-async def test_a_stop_waits_for_a_node_that_has_not_reported_since_it_was_told_to_start():
-    leader = Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0)
+async def test_a_stop_waits_for_a_node_that_has_not_reported_since_it_was_told_to_start(leader):
     leader._lives = {1: "x"}
     report = Report(rank=1, life="x", host="h", settings={}, port=1, token="t")
     start = leader.beside(contextlib.nullcontext(), SimpleNamespace(version=1, info=SimpleNamespace(manifest="")))
     await start.__aenter__()
-    report = msgspec.structs.replace(report, start=leader._admit("other", report, "::1").start)
+    report = msgspec.structs.replace(report, start=leader._admit("own", report, "::1").start)
     stopping = asyncio.ensure_future(start.__aexit__(None, None, None))
     for running in True, False:
         await asyncio.sleep(0)
         assert not stopping.done()
-        assert leader._admit("other", msgspec.structs.replace(report, running=running), "::1") == Order()
+        assert leader._admit("own", msgspec.structs.replace(report, running=running), "::1") == Order()
     await stopping
 
 

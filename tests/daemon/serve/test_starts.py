@@ -1,5 +1,6 @@
 """What follows a failed start, and which line of the engine's output is named as its cause."""
 
+import json
 import os
 import time
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.version_policy import Applied
 from patchswarm.daemon.serve.engine_output import Tail, find_cause
+from patchswarm.daemon.serve.model_folder import survey
 from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts
 from patchswarm.daemon.serve.version_choice import VersionChoice
 from patchswarm.daemon.serve.weights import describe
@@ -74,12 +76,54 @@ def test_a_failure_on_the_older_version_too_clears_the_newer_one_and_counts_agai
         assert (starts.avoids(V[2], "new", 0), starts.gives_up) == (is_last, is_last)
 
 
-def test_weights_that_crashed_the_engine_are_left_for_the_version_before_unless_others_serve_them():
+@pytest.mark.parametrize("elsewhere", [Elsewhere(), Elsewhere(served=True)])
+def test_that_weights_were_served_does_not_show_that_an_engine_can_start_on_them(elsewhere):
+    starts = serving(*range(1, 10), max_starts=1)
+    for number, left in (9, [8, 1]), (9, [8, 1]), (8, [1]), *[(9, [1])] * 100:
+        fail(starts, number, "good", elsewhere=elsewhere)
+        assert (starts.exhausted, [each.version for each in starts.fallbacks()]) == (False, left)
+
+
+@pytest.mark.parametrize(
+    ("number", "why", "more", "blames_host"),
+    [
+        (1, "AssertionError", {}, True),
+        (1, "AssertionError", {"has_nan": True}, False),
+        (3, "AssertionError", {"elsewhere": Elsewhere(served=True, started=True)}, True),
+        (3, "CUDA error: device-side assert triggered", {"elsewhere": Elsewhere(served=True, started=True)}, False),
+        (3, "RuntimeError: No CUDA GPUs are available", {}, True),
+    ],
+)
+def test_a_host_is_broken_if_a_start_on_the_same_version_or_the_error_shows_it(number, why, more, blames_host):
     starts = serving(1, 2, 3, max_starts=1)
-    fail(starts, 3, "good")
-    assert (starts.gives_up, starts.fallbacks()) == (False, [V[2], V[1]])
-    fail(starts, 3, "good", elsewhere=Elsewhere(served=True))
-    assert starts.gives_up
+    fail(starts, number, "good", why, **more)
+    assert starts.exhausted == blames_host
+
+
+def test_a_version_that_others_serve_gets_all_starts_before_a_fallback():
+    starts = serving(1, 2, max_starts=4)
+    for is_last in False, False, False, True:
+        fail(starts, 2, "good", elsewhere=Elsewhere(served=True))
+        assert starts.avoids(V[2], "good", 0) == is_last
+
+
+@pytest.mark.parametrize(
+    ("dtype", "nan", "infinity"), [("BF16", "c0ff", "80ff"), ("F16", "007e", "007c"), ("F32", "0100807f", "000080ff")]
+)
+def test_a_nan_sets_a_version_apart_from_its_rollback(tmp_path, dtype, nan, infinity):
+    def of(value):
+        tensors = {
+            "packed": {"dtype": "I32", "shape": [1], "data_offsets": [0, 4]},
+            "scale": {"dtype": dtype, "shape": [1], "data_offsets": [4, 4 + len(value) // 2]},
+        }
+        header = json.dumps(tensors).encode()
+        data = len(header).to_bytes(8, "little") + header + bytes.fromhex(f"ffffffff{value}")
+        (tmp_path / "model.safetensors").write_bytes(data)
+        return survey(tmp_path)
+
+    good, masked, diverged = of("0" * len(nan)), of(infinity), of(nan)
+    assert (good.has_nan, masked, diverged.has_nan) == (False, good, True)
+    assert diverged.fingerprint != good.fingerprint
 
 
 @pytest.mark.parametrize(
@@ -87,6 +131,8 @@ def test_weights_that_crashed_the_engine_are_left_for_the_version_before_unless_
     [
         ("RuntimeError: No CUDA GPUs are available", {}, True),
         ("AssertionError", {"elsewhere": Elsewhere(refused=True)}, False),
+        ("AssertionError", {"has_nan": True, "elsewhere": Elsewhere(served=True)}, False),
+        ("RuntimeError: probability tensor contains either `inf`, `nan` or element < 0", {}, False),
         ("The checkpoint you are trying to load has model type `qwen9`", {}, False),
         ("in the tokenizer: KeyError: 'added_tokens'", {}, False),
         ("error: unrecognized arguments: --model_type x", {"hopeless": True}, True),
@@ -111,7 +157,7 @@ def test_a_new_host_is_blamed_unless_something_points_at_the_version(why, more, 
 )
 async def test_a_refusal_elsewhere_covers_later_versions_until_one_of_them_is_served(problem, serving, refused):
     """The trainer goes on, and the other hosts do not try each of its versions."""
-    gateways = [SimpleNamespace(ready=True, serving=serving)]
+    gateways = [SimpleNamespace(ready=True, serving=serving, method="delta")]
     host = SimpleNamespace(node="other", online=True, epoch=1, problem=problem, gateways=gateways)
     client = AsyncMock()
     client.fleet.return_value.hosts, client.versions.return_value = [host], []

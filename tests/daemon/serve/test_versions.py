@@ -20,7 +20,7 @@ from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import StorageFailedError
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.gateway.update.serving import identity
+from patchswarm.daemon.gateway.version_policy import identity
 from patchswarm.daemon.serve.older_copy import OlderCopy
 
 UNKNOWN = "ValueError: The checkpoint has model type `qwen9` but Transformers does not recognize it"
@@ -33,12 +33,12 @@ class Cluster:
         self.root, self.head, self.member, self.count = root, head, member, 0
         self.fail = root / "fail"
 
-    async def publish(self, config=GOOD, tensor="embed", *, numbered=True):
+    async def publish(self, config=GOOD, tensor="embed", *, numbered=True, first=0.0):
         """Unless they are `numbered`, versions differ only in their tensors, and the stand-in names them by slot."""
         self.count += 1
         folder = self.root / f"step-{self.count}"
         folder.mkdir()
-        save_file({tensor: np.full(8, self.count, np.float32)}, folder / "model.safetensors")
+        save_file({tensor: np.array([first, *[self.count] * 7], np.float32)}, folder / "model.safetensors")
         if numbered:
             (folder / "weights.txt").write_text(str(self.count))
         if config is not None:
@@ -62,7 +62,7 @@ class Cluster:
         return said
 
     def copies(self):
-        return list(self.root.glob("cache/**/.*.older"))
+        return list(self.root.glob("cache/patchswarm/serve/*/.*.older"))
 
 
 @contextlib.asynccontextmanager
@@ -124,6 +124,45 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         await serve.until(lambda: not cluster.copies())
         status = await serve.serving(5)
         assert (await generated(serve), status["streams"][0]["refusal"]) == ((5, 5), "")
+
+
+@pytest.mark.parametrize(
+    ("value", "is_early"),
+    [
+        (np.nan, False),
+        *(pytest.param(*each, marks=pytest.mark.extended) for each in [(np.nan, True), (1e38, False), (1e38, True)]),
+    ],
+)
+async def test_weights_that_load_but_fail_the_warm_up_are_outlasted_until_the_rollback(cluster, value, is_early):
+    cluster.fail.write_text(json.dumps({"exit": 1, "error": "AssertionError", "weights": [2, 3]}))
+    await cluster.publish(numbered=False)
+    async with cluster.serve("--max-starts", "1") as serve:
+        await serve.serving(1)
+        for version in 2, 3:
+            await cluster.publish(numbered=False, first=value)
+            await serve.serving(version)
+            await cluster.fleet_says("current")
+        crash(serve)
+        await serve.until(lambda: "version refused" in serve.log)
+        assert ("its weights contain NaN" in serve.log) == np.isnan(value)
+        if not is_early:
+            await serve.serving(1, starts=2)
+            assert await generated(serve) == (1, 1)
+        await cluster.publish(numbered=False)
+        await serve.serving(4, starts=2)
+        assert await generated(serve) == (4, 4)
+
+
+@pytest.mark.extended
+async def test_a_new_host_waits_for_the_rollback_of_diverged_weights(cluster):
+    cluster.fail.write_text(json.dumps({"exit": 1, "error": "AssertionError", "weights": [1, 2]}))
+    for _ in range(2):
+        await cluster.publish(numbered=False, first=np.nan)
+    async with cluster.serve("--max-starts", "1") as serve:
+        await serve.until(lambda: "waiting for a newer version" in serve.log)
+        await cluster.publish(numbered=False)
+        await serve.serving(3)
+        assert await generated(serve) == (3, 3)
 
 
 @pytest.mark.extended
@@ -211,5 +250,6 @@ async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatc
         oldest = (await client.versions("qwen"))[-1]
         usage = shutil.disk_usage(cluster.root)._replace(free=2 * oldest.size_bytes - 1)
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        copy = OlderCopy(None, client, "qwen", cluster.root / "qwen.0", print)
         with pytest.raises(StorageFailedError, match=r"restoring it needs \d+ B, and .* has \d+ B free"):
-            await OlderCopy(None, client, "qwen", cluster.root / "qwen.0").lease(identity(oldest), holds, print)
+            await holds.enter_async_context(copy.holding(identity(oldest)))
