@@ -438,6 +438,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The setting `storage.slots`; 0 if the daemon is too old to report it."""
     warnings: list[str] = []
     """What works, but could be faster, one line each."""
+    draining_gateways: int = 0
+    """Gateways that have deregistered, but whose responses are still in this node's tunnels."""
 
 
 class Health(msgspec.Struct, frozen=True):

@@ -7,6 +7,7 @@ import contextlib
 import os
 import socket
 import time
+import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
@@ -216,6 +217,7 @@ class Node:
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts, self._served = hosts, hosts.served
+        self.service.draining_gateways = hosts.routing.draining_gateways
         self._routing, self._gateway_problems, self._run_fleet = hosts.routing, hosts.problems, hosts.run
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
@@ -265,11 +267,14 @@ class Node:
             try:
                 await asyncio.Event().wait()
             finally:
+                self._routing.stop_accepting()
+                grace_ends_s = time.monotonic() + self.config.gateway.grace_s
                 if gateway is not None:  # first, because it deregisters and releases its leases through the API
                     stop_gateway.set()
                     await asyncio.wait([gateway])
                 await self.driver.leave()
-                await self._routing.drain(self.config.gateway.grace_s + PARTIAL_S)  # a gateway's last answers come then
+                left_s = max(grace_ends_s - time.monotonic(), 0)
+                await self._routing.drain(left_s + PARTIAL_S)  # a gateway's last answers come then
                 drained()
 
     def reconfigure(self, config: Config) -> None:

@@ -20,6 +20,7 @@ from ..gateway.drivers.routes import PAUSES
 from ..gateway.errors import InvalidRequestError
 from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.router_stop import tag_of
+from ..net.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
 from .api import FleetApi, Target
@@ -29,6 +30,7 @@ from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .identity import identify
 from .metrics import render_metrics
 from .outages import Outages
+from .placement import Placement
 from .steering import Steering
 from .workers import AddressFilter, Worker, WorkerSelector
 
@@ -70,6 +72,7 @@ class _Syncer:
             caller=self._caller,
             redial=self._outages.redial,
         )
+        self._placement = Placement(stream, selector, self.api.fan_out)
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
@@ -96,6 +99,7 @@ class _Syncer:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
                     self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
+                    await self._placement.sync(self.router)
                     await self.router.sync(self._workers, self._selector.unproven())
             router = RouterRegistration(
                 stream=self._stream,
@@ -120,7 +124,7 @@ class _Syncer:
                 await self._client._register_router(self._name, None)  # noqa: SLF001
 
     def extend(self, app: web.Application) -> None:
-        """Add what concerns HAProxy's queue and counters to the router's own routes."""
+        """Add what concerns HAProxy's servers, queue and counters to the router's own routes."""
 
         @web.middleware
         async def release_queue(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -134,6 +138,7 @@ class _Syncer:
             body = render_metrics(self._stream, self._steering.stats, self._fleet, serving)
             return web.Response(body=body, content_type="text/plain", charset="utf-8")
 
+        self._placement.extend(app)
         app.middlewares.append(release_queue)
         app.router.add_get(METRICS_PATH, metrics)
 
@@ -144,6 +149,7 @@ class _Syncer:
                 listed=each.listed and each.ready and bool(each.working),
                 serving=each.serving,
                 node=each.node,
+                kept=each.is_kept and bool(each.working),
             )
             for each in self._selector.gateways
             if (worker := each.worker)
@@ -187,13 +193,13 @@ async def _serve_api(
         await runner.cleanup()
 
 
-async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], grace_s: float) -> None:
+async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], config: RouterConfig) -> None:
     """The list stays current during the grace period, because running requests may still be retried."""
     await router.stop_accepting()
-    _log.info("router stopping", requests=await router.running_requests(), grace_s=grace_s)
+    _log.info("router stopping", requests=await router.running_requests(), grace_s=config.grace_s)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(grace_s):
-            await _until_idle(router)
+        async with asyncio.timeout(config.grace_s):
+            await _until_idle(router, config)
     syncing.cancel()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_END_S):
@@ -202,13 +208,15 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
                 await router.sync([])  # or the ended requests would be retried
                 await router.refuse_queued(refuse=True)
                 await syncer.api.end_requests(syncer.secret)
-                await _until_idle(router)
+                await _until_idle(router, config)
             await router.finish()
 
 
-async def _until_idle(router: Haproxy) -> None:
+async def _until_idle(router: Haproxy, config: RouterConfig) -> None:
+    """HAProxy stops counting a request while the tail of its response is still in its own buffer or the kernel's."""
     while await router.running_requests():  # noqa: ASYNC110 -- HAProxy sends no events
         await asyncio.sleep(_POLL_S)
+    await until_acknowledged([config.listen[1]])
 
 
 async def route(
@@ -252,6 +260,6 @@ async def route(
                 async with asyncio.TaskGroup() as tasks:
                     syncing = tasks.create_task(syncer.run(router, api_port))
                     await stopping.wait()
-                    await _drain(router, syncer, syncing, config.grace_s)
+                    await _drain(router, syncer, syncing, config)
             except* RouterError as errors:
                 raise errors.exceptions[0] from None

@@ -82,6 +82,7 @@ class NodeService:
     hosts: FleetBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
+    draining_gateways: Callable[[], int] = int
     kernel_warnings: Callable[[], list[str]] = list
 
     def __init__(
@@ -465,6 +466,7 @@ class NodeService:
             ],
             slot_dir=str(self._slot_dir),
             slots=self._slots,
+            draining_gateways=self.draining_gateways(),
         )
 
     async def accept(self, kind: str, data: bytes) -> bool:

@@ -64,16 +64,23 @@ class Routing:
         """Look for routers now, because a gateway has registered."""
         self._wake.set()
 
-    async def drain(self, grace_s: float) -> None:
-        """Take no more connections into tunnels, and wait up to `grace_s` for the open ones to end."""
+    def draining_gateways(self) -> int:
+        """Return how many stopped gateways still have responses on their way to a router."""
+        return self._dialer.draining_gateways()
+
+    def stop_accepting(self) -> None:
+        """Take no more connections into tunnels."""
         self._is_stopping = self._acceptor.is_stopping = True
         self.wake()
+
+    async def drain(self, grace_s: float) -> None:
+        """After `stop_accepting`, wait up to `grace_s` for the open connections to end."""
         began_s = time.monotonic()
         while time.monotonic() < began_s + grace_s:
             if time.monotonic() > began_s + _LET_GO_S:
                 self._wanted.clear()
-            tunnels = (*self._dialer.tunnels.values(), *self._acceptor.tunnels.values())
-            if all(each.is_idle for each in tunnels) and not any(self._wanted.values()):
+            is_idle = self._acceptor.is_idle and all(each.is_idle for each in self._dialer.tunnels.values())
+            if is_idle and not any(self._wanted.values()):
                 return
             await asyncio.sleep(0.05)
 

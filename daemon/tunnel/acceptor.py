@@ -54,16 +54,23 @@ class TunnelAcceptor:
         """The hosts whose tunnel is being pinged because of a second one. It gets no new connections meanwhile."""
         self._doubled: set[bytes] = set()
         """The hosts whose current tunnel has outlived a second one."""
+        self._carrying: set[Tunnel] = set()
+        """The open tunnels, and the closed ones whose responses are still being read."""
         self.tunnels: dict[bytes, Tunnel] = {}
         self.is_stopping = False
         """Whether new connections are held, although their tunnels work."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no connection is being carried."""
+        return all(each.is_idle for each in self._carrying)
 
     async def accept(self, node_key: bytes, streams: Streams) -> None:
         """Run a member's tunnel until it closes. It replaces an earlier one only if that no longer answers."""
         node = digest(node_key)
         try:
             if self._gossip.is_member(node) and await self._make_room(node):
-                await self._run(node, Tunnel(streams))
+                await self._carry(node, Tunnel(streams))
         finally:
             streams[1].transport.abort()
 
@@ -86,11 +93,21 @@ class TunnelAcceptor:
             _log.warning("second tunnel refused: two daemons run from copies of one home", host=short(node))
         return False
 
+    async def _carry(self, node: bytes, tunnel: Tunnel) -> None:
+        self._carrying.add(tunnel)
+        try:
+            await self._run(node, tunnel)
+            await tunnel.linger()
+        finally:
+            self._carrying.remove(tunnel)
+            for gateway in tunnel.carries():
+                tunnel.cut(gateway)
+
     async def _run(self, node: bytes, tunnel: Tunnel) -> None:
         self.tunnels[node], tunnel.on_ready = tunnel, partial(self._release, node)
         try:
             _log.info("tunnel opened", host=short(node))
-            _log.info("tunnel closed", host=short(node), reason=await tunnel.run())
+            _log.info("tunnel closed", host=short(node), reason=await cancellable(tunnel.run()))
         finally:
             self._doubled.discard(node)
             if self.tunnels.get(node) is tunnel:

@@ -88,6 +88,10 @@ class TunnelDialer:
             self._tasks[node] = tasks.create_task(self._keep(node))
         return bool(streams or self._tasks)
 
+    def draining_gateways(self) -> int:
+        """Return how many gateways have left the registry, but still have connections in a tunnel."""
+        return len({each for tunnel in self.tunnels.values() for each in tunnel.carries()} - self._registered().keys())
+
     def _gateways(self) -> Mapping[str, LocalGateway]:
         return {} if self.is_draining else self._registered()
 

@@ -4,6 +4,9 @@ The router's side is the HTTP/2 client, although the host dialed. Bytes pass unc
 token apply end to end. A stream's window reopens only as its local socket takes the data, and the connection's window
 reopens at once, so a slow reader stalls only its own stream. There is no half-close: RST_STREAM follows the last byte.
 
+Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host follows
+RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even if the tunnel is gone.
+
 A connection that does not reach its gateway gets a 503, by which the router knows that the request has not run. A TLS
 client takes that for a failed handshake. A host that wants no more connections sets its limit on streams to 0.
 """
@@ -90,12 +93,14 @@ class Stream(asyncio.Protocol):
         self.transport.write(bytes(self._early))
         self._early.clear()
         if self.is_reset:
-            self.transport.close()
+            self.finish()
         else:
             self.notify(self)
 
     def data_received(self, data: bytes) -> None:
         """Keep up to a batch for the tunnel."""
+        if self.is_reset:
+            return
         self.outgoing += data
         if len(self.outgoing) >= _BATCH_BYTES and self.transport is not None:
             self.transport.pause_reading()
@@ -123,11 +128,22 @@ class Stream(asyncio.Protocol):
             self.transport.write(data)
 
     def refuse(self) -> None:
-        """Answer a router's connection that has not reached the gateway, and close it."""
+        """Answer a router's connection that has not reached the gateway, and end it."""
+        if not self.is_reset:
+            self.deliver(_REFUSAL)
+            self.finish()
+
+    def finish(self) -> None:
+        """End the response, and discard the rest of the request until the client closes.
+
+        If the socket closed with unread data, the kernel would reset it and drop the tail (RFC 9112, section 9.6).
+        """
         self.is_reset = True
-        self.deliver(_REFUSAL)
-        if self.transport is not None:
-            self.transport.close()
+        self.outgoing.clear()
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()
+            with contextlib.suppress(OSError):  # the next read reports it
+                self.transport.write_eof()
 
 
 class Tunnel:
@@ -148,6 +164,8 @@ class Tunnel:
         )
         self._streams: set[Stream] = set()
         self._by_number: dict[int, Stream] = {}
+        self._unconfirmed: dict[bytes, Stream] = {}
+        """The streams that the host has sent to their end, by the data of the PING that followed."""
         self._due: deque[Stream] = deque()
         self._wake = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
@@ -236,14 +254,16 @@ class Tunnel:
             self.close(str(errors.exceptions[0]) or type(errors.exceptions[0]).__name__)
         finally:
             self.close("stopping")
-            for stream in self._streams:
-                if self._is_router and not stream.number:
-                    stream.refuse()
-                elif stream.transport is not None:
-                    stream.transport.abort()
-                stream.is_reset = True
-            self._streams.clear()
+            for stream in list(self._streams):
+                stream.is_accepted = bool(stream.number)  # its request may have run
+                self._end(stream)
         return self._reason
+
+    async def linger(self) -> None:
+        """After `run`, wait until the router's clients have taken what had arrived for them."""
+        while self._streams:
+            self._wake.clear()
+            await self._wake.wait()
 
     async def _ping(self) -> None:
         while time.monotonic() - self._heard_s < SILENCE_S:
@@ -283,6 +303,8 @@ class Tunnel:
                 stream.is_accepted = True
             case events.StreamReset() if stream:
                 self._end(stream)
+            case events.PingAckReceived() if event.ping_data in self._unconfirmed:
+                self._end(self._unconfirmed.pop(event.ping_data))
             case events.WindowUpdated() if stream:
                 self._notify(stream)
             case events.WindowUpdated(stream_id=0) | events.RemoteSettingsChanged():
@@ -306,21 +328,25 @@ class Tunnel:
         self._tasks.create_task(_connect(stream, *address))
 
     def _end(self, stream: Stream) -> None:
-        """Forget a stream's number. It counts as carried until its socket has taken the last byte."""
+        """Forget a stream's number. It counts as carried until its socket has closed."""
         self._by_number.pop(stream.number, None)
-        stream.is_reset = True
         if stream.is_lost:
             self._streams.discard(stream)
         elif self._is_router and not stream.is_accepted:
             stream.refuse()
+        elif self._is_router:
+            stream.finish()
         elif stream.transport is not None:
-            # A response is delivered to its end. The rest of an abandoned request is not.
-            (stream.transport.close if self._is_router else stream.transport.abort)()
+            stream.transport.abort()  # the rest of an abandoned request is not delivered
+        stream.is_reset = True
 
     # -- from local sockets to the tunnel -------------------------------------------------------------------
 
     def _notify(self, stream: Stream) -> None:
-        if not (stream.is_due or self._reason):
+        if self._reason and stream.is_lost:
+            self._streams.discard(stream)
+            self._wake.set()
+        elif not (stream.is_due or self._reason):
             stream.is_due = True
             self._due.append(stream)
             self._wake.set()
@@ -344,10 +370,15 @@ class Tunnel:
 
     def _advance(self, stream: Stream) -> int:
         """Open, acknowledge, send or reset, as the stream needs. Returns the number of bytes sent."""
-        if stream.is_reset or (stream.is_lost and (self._is_router or not stream.outgoing)):
+        if stream.is_reset or (stream.is_lost and self._is_router):
             if stream.number and not stream.is_reset:
                 self._h2.reset_stream(stream.number)
             self._end(stream)
+            return 0
+        if stream.is_lost and not stream.outgoing:
+            self._h2.reset_stream(stream.number)
+            self._h2.ping(mark := stream.number.to_bytes(8))
+            self._unconfirmed[mark] = self._by_number.pop(stream.number)
             return 0
         if not stream.number:
             number = self._h2.get_next_available_stream_id()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 from functools import partial
 from types import SimpleNamespace
 
@@ -56,7 +57,61 @@ async def test_bytes_arrive_unchanged_in_both_directions_and_a_close_follows_the
     gateway_out.write(response)
     gateway_out.close()
     assert await client_in.read() == response
+    client_out.close()
     await until(lambda: link.host.is_idle and link.router.is_idle)
+
+
+async def stalled(link):
+    """Return a connection whose response has reached the router's end, and mostly waits there for the client."""
+    client, gateway = await link.connect()
+    client[1].transport.pause_reading()
+    (stream,) = link.router._streams
+    stream.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    delivered, deliver = [], stream.deliver
+    stream.deliver = lambda data: delivered.append(len(data)) or deliver(data)
+    gateway[1].write(response := os.urandom(multiplexer.WINDOW_BYTES))
+    await until(lambda: sum(delivered) == len(response))
+    assert stream.transport.get_write_buffer_size()
+    return client, gateway[1], stream, response
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+async def test_what_has_reached_the_router_is_delivered_after_the_tunnel_has_closed(link, has_ended):
+    (client_in, client_out), gateway_out, stream, response = await stalled(link)
+    if has_ended:
+        gateway_out.close()
+        await until(lambda: stream.is_reset)
+    link.host.close("stopping")
+    await link.runs[1]
+    client_out.transport.resume_reading()
+    assert await client_in.read() == response
+    assert not link.router.is_idle
+    client_out.close()
+    await link.router.linger()
+    assert link.router.is_idle
+
+
+async def test_a_client_that_still_sends_gets_the_whole_response_and_no_reset(link):
+    (client_in, client_out), gateway_out, stream, response = await stalled(link)
+    gateway_out.close()
+    await until(lambda: stream.is_reset)
+    client_out.write(bytes(1_000_000))
+    client_out.transport.resume_reading()
+    assert await client_in.read() == response
+    assert not stream.outgoing
+
+
+async def test_a_host_is_idle_only_when_the_router_has_received_the_last_byte(link):
+    (client_in, _), (_, gateway_out) = await link.connect()
+    link.router._writer.transport.pause_reading()
+    gateway_out.write(response := os.urandom(30_000))
+    gateway_out.close()
+    await until(lambda: not link.host._by_number)
+    assert not link.host.is_idle
+    link.router._writer.transport.resume_reading()
+    await until(lambda: link.host.is_idle)
+    link.host.close("stopping")
+    assert await client_in.read() == response
 
 
 async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
