@@ -22,7 +22,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
-from .access import ID_HEADER, Access
+from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access
 from .admission import PARTIAL_S, AdmissionGate
 from .core.state import RUNNING
 from .drivers.base import Engine, EngineError
@@ -73,7 +73,6 @@ _ANSWER_S: Final = PARTIAL_S + 1.0
 _HURRY_S: Final = 1.0
 """The same after a second signal, whose 3 s must also suffice to resume the engine."""
 _STOPPED: Final = "the gateway stopped before this request had finished"
-_HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 _BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
 
@@ -214,7 +213,7 @@ async def serve_gateway(
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
         is_as_advertised = url.startswith("https:") == (config.access.tls is not None)
         local = format_address(*listener.getsockname()[:2]) if is_as_advertised else ""
-        identified = partial(role.app[_HEALTH_HEADERS].__setitem__, ID_HEADER)
+        identified = partial(role.app[HEALTH_HEADERS].__setitem__, ID_HEADER)
         registered = tasks.create_task(
             keep_registered(
                 client, url, role.status, gate, local, guest_port=guest_port, early=config.early, identified=identified
@@ -292,6 +291,7 @@ async def _leader(
             read_timeout_s=config.read_timeout_s,
             numbers=TrainerNumbers(gate, config.stream) if config.wait_on_update_calls else None,
             may_control=right.trusts,
+            staleness=config.staleness,
         )
     )
     for follower in followers.values():
@@ -322,7 +322,7 @@ async def _leader(
 
     app = _app(config, right)
     _add_status(app, status, proxy)
-    health_headers = app[_HEALTH_HEADERS]
+    health_headers = app[HEALTH_HEADERS]
     tasks.create_task(report_load(engine, gate, health_headers))
     app.on_response_prepare.append(delay_failure)
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
@@ -476,13 +476,15 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
 
 def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None) -> None:
     headers: dict[str, str] = {}
-    app[_HEALTH_HEADERS] = headers
+    app[HEALTH_HEADERS] = headers
 
     async def health(request: web.Request) -> web.StreamResponse:
-        reasons = status().health(request.query)
-        return web.json_response(
-            {"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200, headers=headers
-        )
+        now, routed = status(), request.headers.get(STREAM_HEADER, "")
+        reasons = now.health(request.query, routed)
+        body: dict[str, object] = {"ready": not reasons, "reasons": reasons}
+        if routed and len(now.streams) > 1:
+            body["adapter_streams"] = {each.stream: not each.reasons for each in now.streams if each.adapter}
+        return web.json_response(body, status=503 if reasons else 200, headers=headers)
 
     async def own_status(_request: web.Request) -> web.StreamResponse:
         return _json(status())

@@ -8,6 +8,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from ...protocol.wire.manifest import Reload
 from ..client.fleet import Turn
 from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
@@ -161,6 +162,8 @@ def _distinct(*reasons: str) -> list[str]:
 
 
 def _holding(gate: AdmissionGate, mover: Updater) -> str:
+    if (turn := mover.turn()) and turn.reload is Reload.ASIDE:
+        return "the engine reloads in its turn"
     for each in gate.updates.values():
         drains_long = each.drain is Drain.ALL and time.monotonic() > each.began_s + _HOLDING_S
         if drains_long if each.closed_s is None else mover.limits.loading_s > mover.limits.stall_s:

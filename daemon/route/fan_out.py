@@ -60,6 +60,8 @@ class Target:
     listed: bool
     serving: Order | None
     node: str = ""
+    kept: bool = False
+    """It gets requests only for other streams than the router's, so only an update of that one does not await it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +239,7 @@ class FanOut:
                 known, floor = self._gateways(), confirmed(replies)
                 # One that has begun to get requests since the call began must not prolong it.
                 awaited = {
-                    name: known[name] if targets[name].listed else replace(known[name], listed=False)
+                    name: replace(known[name], listed=_matters(targets[name], floor) and _matters(known[name], floor))
                     for name in pending
                     if name in known
                 }
@@ -317,6 +319,10 @@ class FanOut:
                 return None if is_no_gateway(reply.status, reply.body) else reply  # that is the tunnel's own answer
         except (aiohttp.ClientError, OSError):
             return None
+
+
+def _matters(target: Target, floor: Order | None) -> bool:
+    return target.listed or (target.kept and floor is None)
 
 
 def _serves(target: Target, floor: Order | None) -> bool:

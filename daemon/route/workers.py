@@ -88,6 +88,7 @@ class Gateway:
     id: str
     ready: bool = False
     restarting: bool = False
+    reloading: bool = False
     serving: Order | None = None
     lag: int = 0
     direct: Worker | None = None
@@ -150,6 +151,7 @@ class WorkerSelector:
     A gateway qualifies if it is ready and at most `max_lag` versions behind the freshest usable one, so a publish
     never empties the list. While none of those works, the ones whose engines are restarting qualify too, because they
     hold the requests that ask to wait. A gateway that does not qualify is kept while it can serve another stream.
+    One that reloads in its turn would hold every request, so it is left out while another one works.
 
     `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
     of the gateway that answers on a path, "" for any other server, or None if nothing answers.
@@ -201,12 +203,15 @@ class WorkerSelector:
                 gateway.working = set(gateway.paths)
             self._watch(gateway, now_s)
         usable = {key: each for key, each in self._gateways.items() if each.ready and admits(each.id, each.serving)}
+        has_choice = any(each.working and not each.reloading for each in usable.values())
+        aside = {key for key, each in self._gateways.items() if each.reloading and has_choice}
+        usable = {key: each for key, each in usable.items() if key not in aside}
         limit = min((each.lag for each in usable.values() if each.working), default=math.inf) + self._max_lag
         for key, gateway in self._gateways.items():
             stands_in = limit == math.inf and gateway.restarting and admits(gateway.id, None)
             gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
             # If the router's stream is the model's, its trouble reaches the adapters, which run on those weights.
-            has_others = fleet.stream in gateway.streams and gateway.serves_any
+            has_others = fleet.stream in gateway.streams and gateway.serves_any and key not in aside
             gateway.is_kept = not gateway.listed and has_others and admits(gateway.id, _NEWEST)
             gateway.was_listed |= gateway.listed and gateway.ready
         return {worker for each in self._gateways.values() if each.is_used for worker in each.paths}
@@ -249,6 +254,7 @@ class WorkerSelector:
                 gateway.lag = each.lag or 0
                 if host.node not in absent:
                     gateway.ready, gateway.restarting, gateway.vanished_s = each.ready, each.restarting, -math.inf
+                    gateway.reloading = each.reloading
                     gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
                     self._gateways[key] = gateway
         members = {host.node for host in fleet.hosts}

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ...protocol.wire.manifest import MAX_ENGINES, EngineState
-from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RESTART, GatewayReport, Order
+from ...protocol.wire.manifest import MAX_ENGINES, EngineState, Reload
+from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RELOAD, RESTART, GatewayReport, Order
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
 from ..config.units import parse_address
@@ -65,6 +65,8 @@ class GatewayRegistry:
             if order and last and last.serving:  # a first load measures the engine's start, not an update
                 load_ms = last.load_ms if last.serving == order else self._since_commit_ms(stream, order)
             method = served.method if served else RESTART if registration.restarting else ""
+            if served and registration.turn and registration.turn.reload is Reload.ASIDE:
+                method = RELOAD
             problem = registration.problems.get(stream, registration.problem)
             streams[stream] = GatewayReport(url, order, shortened(problem), method, load_ms)
         self._gateways[name] = _Gateway(

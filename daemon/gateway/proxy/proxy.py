@@ -295,7 +295,7 @@ class Proxy:
                 selection = engine.select_rank(path, rank)  # a client may have named it where this route does not look
                 body |= selection.fields
                 exchange.added_headers = {**exchange.added_headers, **selection.headers}
-        if self._prefixes.max_age and engine.has_media(body):
+        if (self._prefixes.max_age or any(self._followers)) and engine.has_media(body):
             exchange.counts.enter_context(self._prefixes.using_media())
         if began := {} if mixed else self._prefixes.weights(exchange.admission, session, body):
             exchange.cache_version = began[exchange.stream].version

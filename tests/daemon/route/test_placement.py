@@ -19,7 +19,7 @@ from local_fleet import free_port
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.version_policy import Staleness
-from patchswarm.daemon.route import haproxy, placement
+from patchswarm.daemon.route import fan_out, haproxy, placement
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -268,7 +268,7 @@ async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempt
 @pytest.mark.parametrize("limit", ["router", "gateway"])
 async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit, monkeypatch):
     staleness = Staleness(versions=int(limit == "gateway"))
-    lagging, fresh = [await fleet.join(**ADAPTERS, staleness=staleness) for _ in range(2)]
+    lagging, fresh = [await fleet.join(**ADAPTERS, staleness=staleness, wait_on_update_calls=True) for _ in range(2)]
     router = await fleet.router("a" if limit == "router" else "b")
     await lagging.until(lambda status: status.ready)
     hold_back(lagging, monkeypatch)
@@ -279,6 +279,15 @@ async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit
     await router.using(2, kept=limit == "router")
     assert await answers(router, "a") == {(fresh.url, "3")}
     assert await answers(router, "b") == {(fresh.url, "1"), (lagging.url, "1")}
+    monkeypatch.setattr(fan_out, "UNLISTED_S", 0)
+    await lagging.engine.allow(0)
+    running = asyncio.create_task(complete(lagging, model="b"))
+    await lagging.engine.until(lambda: lagging.engine.running)
+    pausing = asyncio.create_task(router.ask("/pause?mode=wait", {}))
+    await until(lambda: fresh.updater.state.holds and lagging.updater.state.holds)
+    await router.using(2, kept=limit == "router")
+    await lagging.engine.allow(None)
+    assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
 @pytest.mark.parametrize("routed", ["qwen", "later"])
