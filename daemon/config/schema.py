@@ -345,7 +345,7 @@ class Gateway(Section, frozen=True):
     restart_percent: Annotated[
         int,
         msgspec.Meta(ge=1, le=100),
-        _doc("Share of the engines that 'serve' restarts at a time for a new config or tokenizer; 100 takes no turns."),
+        _doc("Share of the engines that restart for a new config, or do a long reload, at a time; 100 takes no turns."),
     ] = 25
     stall_timeout_s: Annotated[
         Seconds, _doc("Seconds that the engine may take for a call that loads nothing, before it gets no requests.")

@@ -178,8 +178,10 @@ class FleetService:
 
     async def status(self, stream: str) -> FleetStatus:
         """List a stream's hosts. Raises UnknownStreamError."""
-        known = self._streams()
-        if stream not in known:
+        known, own = self._streams(), self._gossip.nodes.get(self._driver.node)
+        # Before the first publish, a router already needs the gateways, for their other streams.
+        awaiting = self._observe(stream) if stream not in known and own and stream in own.routing else []
+        if stream not in known and not any(each.report.gateways for each in awaiting):
             raise UnknownStreamError(
                 f"the cluster has no stream {stream[:80]!r}; it has: {', '.join(known) or 'none yet'}",
                 remedy="check the name, or publish its first version",
@@ -209,6 +211,8 @@ class FleetService:
             count = tally(hosts, (epoch, version), quorum, until, routers)
             if until == "serving" and not count.met:
                 self._look_for_other_gateways(count.stragglers)
+                if latest and (epoch, version) <= latest:
+                    self._tree.await_version(stream, (epoch, version), time.monotonic())
             left_s = deadline_s - time.monotonic()
             if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
@@ -236,7 +240,8 @@ class FleetService:
             node.hex(): [Turn(**msgspec.structs.asdict(each)) for each in record.engines if each.stream == stream]
             for node, record in self._driver.swarm.presence.online().items()
         }
-        return FleetTurns(nodes={node: each for node, each in nodes.items() if each}, lag_s=self._driver.record_lag_s)
+        nodes = {node: each for node, each in nodes.items() if each}
+        return FleetTurns(nodes=nodes, lag_s=self._driver.record_lag_s, awaited=self._tree.awaited(stream))
 
     def owned(self) -> list[FleetStatus]:
         """List the hosts of the streams published here, without waiting.
