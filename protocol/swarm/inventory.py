@@ -265,12 +265,12 @@ class ChunkInventory:
         )
         self._send_all(peer, {})
 
-    def follow_changed(self, peer: PeerState) -> None:
+    def follow_changed(self, follower: PeerState) -> None:
         """Drop a peer's offers in the streams that it has left, and advertise those that it follows now."""
         for patch in self.patches.values():
-            if not peer.follows(patch.stream):
-                peer.offers.forget(patch.attempt)
-        self.advertise_to(peer)
+            if not follower.follows(patch.stream):
+                follower.offers.forget(patch.attempt)
+        self.advertise_to(follower)
 
     def due_s(self) -> float:
         """Return when `send_haves` should be called next, or infinity."""
