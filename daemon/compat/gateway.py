@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -87,6 +88,8 @@ class GateMembers(AdmissionGate):
     def block(self, why: str) -> None:
         """Refuse all requests with this reason, until called with ""."""
         self.dispatch(Diagnosed(Fault.BLOCKED, why), quiet=True)
+        if not why:
+            self.dispatch(Diagnosed(Fault.UNCHECKED), quiet=True)
 
     @property
     def unsalted(self) -> bool:
@@ -98,30 +101,40 @@ class GateMembers(AdmissionGate):
         self.dispatch(Cached(["", *self.state.streams] if value else None))
 
 
+class _Derived:
+    """A released attribute that is now derived. A program may still assign it, and then reads its own value."""
+
+    def __init__(self, read: Callable[[Any], object]) -> None:
+        self._read = read
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return self if instance is None else self._read(instance)
+
+
 class UpdaterMembers(Updater):
     """Released members of `Updater`."""
 
-    @property
+    @_Derived
     def engine_failure(self) -> str:
         """Why the engine is not available, or ""."""
         return self.state.unavailable
 
-    @property
+    @_Derived
     def failure(self) -> str:
         """Why the last update failed, until one succeeds."""
         return next((each.failure.why for each in self.state.streams.values() if each.failure), "")
 
-    @property
+    @_Derived
     def target(self) -> VersionInfo | None:
         """The version of the running attempt, or of the last one if that failed."""
         return self.state.foremost.target
 
-    @property
+    @_Derived
     def moves(self) -> list[UpdateReport]:
         """The last updates, newest last."""
         return [msgspec.convert(each, UpdateReport, from_attributes=True) for each in self.switch.reports]
 
-    @property
+    @_Derived
     def machine(self) -> Machine:
         """A view of the update's state."""
         return _StateView(self)

@@ -11,13 +11,14 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
 import structlog
 
+from ..runtime.threads import within
 from .constraint import Constraint
 from .core.events import Confirmed, Cut, Diagnosed, Draining, Event, Log, handle
 from .core.state import Fault, GatewayState
@@ -95,11 +96,12 @@ class AdmissionGate:
         self.state = GatewayState()
         self.updates: dict[str, Update] = {}
         self.stopping = False
+        self.admitted = 0
         self._inside: set[Admission] = set()
-        self._waiting: list[tuple[str, Constraint]] = []
+        self._waiting: dict[asyncio.Task[object], tuple[str, Constraint]] = {}
         self._labels: dict[tuple[str, int], str] = {}
         self._holds = 0
-        self._changed = asyncio.Event()
+        self._changed, self._news = asyncio.Event(), asyncio.Event()
         self.wanted = asyncio.Event()
         """Set when a request begins to wait for other weights than are applied."""
         self.preempting = asyncio.Event()
@@ -117,8 +119,10 @@ class AdmissionGate:
                     getattr(_log, level)(message, **fields)
                 case "poll":
                     self.poll_due.set()
-                case "wake":
+                case "admit" if self.blocked or not self.loading:  # waking thousands would lengthen the pause
                     self.changed()
+                case "admit" | "wake":
+                    self._wake_tasks()
         if isinstance(event, Confirmed) and event.applied:
             self._labels.pop(key := (event.stream, event.applied.version), None)
             self._labels[key] = event.applied.label
@@ -172,16 +176,25 @@ class AdmissionGate:
 
     def waiting(self, stream: str) -> list[Constraint]:
         """What requests wait for that the applied weights do not give."""
-        return [constraint for name, constraint in self._waiting if name == stream]
+        return [constraint for name, constraint in self._waiting.values() if name == stream]
 
     def changes(self) -> asyncio.Event:
-        """Return an event that is set at the next change."""
+        """Return an event that is set at the next change in what requests get."""
         return self._changed
 
     def changed(self) -> None:
-        """Wake the waiting requests."""
+        """Wake the waiting requests, and whoever is in `wait`."""
+        self._wake_tasks()
         self._changed.set()
         self._changed = asyncio.Event()
+
+    def _wake_tasks(self) -> None:
+        self._news.set()
+        self._news = asyncio.Event()
+
+    async def wait(self, timeout_s: float = math.inf) -> None:
+        """Wait for any change of the state, or for the end of a request that is awaited."""
+        await within(timeout_s, self._news.wait())
 
     # -- entering -------------------------------------------------------------------------------------------
 
@@ -191,43 +204,40 @@ class AdmissionGate:
         Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown,
         GatewayStoppingError, or UpdatePendingError. `attempts` is how many times a router tries the request.
         """
-        arrived_s, own_s = time.monotonic(), (constraint.wait_s or 0.0) / attempts
-        with self._queued(stream, constraint) as queue:
-            while True:
-                if self.stopping:
-                    raise GatewayStoppingError("the gateway is stopping")
-                known, applied = self.state.streams.get(stream), self.applied(stream)
-                error: Exception = TimeoutError()
-                if blocked := self.blocked:
+        arrived_s, own_s, task = time.monotonic(), (constraint.wait_s or 0.0) / attempts, asyncio.current_task()
+        assert task is not None
+        try:
+            while not self.stopping:
+                known, applied, held_by = self.state.streams.get(stream), self.applied(stream), None
+                if why := self.blocked:
                     # Only a start is waited for. Without a version or a time, a request is better off elsewhere.
-                    limit_s = own_s if constraint.is_empty else patience(constraint, None)
-                    limit_s, remedy = (limit_s, "try again") if self.restarting else (0.0, None)
-                    error = EngineUnavailableError(blocked, remedy=remedy)
+                    limit_s = (own_s if constraint.is_empty else patience(constraint, None)) if self.restarting else 0
                 elif self._holds or "trainer" in self.state.holds:
-                    await self.wait()
+                    await self._changed.wait()
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
                     continue
                 elif not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
-                    queue()
-                    limit_s = patience(constraint, applied)
+                    self._waiting[task], limit_s = (stream, constraint), patience(constraint, applied)
+                    self.wanted.set()
                 elif known and known.lost:
-                    limit_s, error = (
-                        own_s,
-                        EngineUnavailableError(f"adapter {known.adapter} is not loaded: {known.lost}"),
-                    )
+                    limit_s, why = own_s, f"adapter {known.adapter} is not loaded: {known.lost}"
                 elif (update := self.updates.get(stream)) and update.breaks(stream, constraint):
                     limit_s = patience(constraint, Applied(*update.order, ""))
-                elif update := self.loading or self._awaiting(stream, constraint):
-                    limit_s = _hold_limit_s(update, constraint, attempts, arrived_s)
-                    if time.monotonic() >= arrived_s + limit_s:
-                        raise UpdatePendingError(self.delay(update))
-                    await self.wait(arrived_s + limit_s - time.monotonic())
-                    continue
+                elif held_by := self.loading or self._awaiting(stream, constraint):
+                    limit_s = _hold_limit_s(held_by, constraint, attempts, arrived_s)
                 else:
-                    return self._admit(stream, constraint, applied)
-                if (left_s := arrived_s + limit_s - time.monotonic()) <= 0:
-                    raise error
-                await self.wait(left_s)
+                    self._inside.add(admission := Admission(stream, constraint, applied, task))
+                    self.admitted += 1
+                    return admission
+                if (left_s := arrived_s + limit_s - time.monotonic()) > 0:
+                    await within(left_s, self._changed.wait())
+                elif why:
+                    raise EngineUnavailableError(why, remedy="try again" if self.restarting else None)
+                else:
+                    raise UpdatePendingError(self.delay(held_by)) if held_by else TimeoutError
+            raise GatewayStoppingError("the gateway is stopping")
+        finally:
+            self._waiting.pop(task, None)
 
     def _awaiting(self, stream: str, constraint: Constraint) -> Update | None:
         return next((each for each in self.updates.values() if each.waits_for(stream, constraint)), None)
@@ -237,7 +247,7 @@ class AdmissionGate:
         self._inside.discard(admission)
         has_emptied = not self._inside and (self._holds or self.state.holds or self.stopping or self.blocked)
         if has_emptied or self._awaiting(admission.stream, admission.constraint):
-            self.changed()
+            self._wake_tasks()
 
     def stop(self) -> None:
         """Refuse new and waiting requests for good, and abandon an update that is still draining."""
@@ -252,53 +262,19 @@ class AdmissionGate:
     async def take_down(self, why: str, timeout_s: float) -> None:
         """Block the gate for a restart, wait for the running requests, and then preempt the rest."""
         self.dispatch(Diagnosed(Fault.DOWN, why))
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self.until_empty(), timeout_s)
+        await within(timeout_s, self.until_empty())
         self.preempt(self.running, EngineUnavailableError(self.blocked))
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self.until_empty(), PARTIAL_S)
+        await within(PARTIAL_S, self.until_empty())
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Make new requests wait, without a timeout. Updates go on. `changes` tells when the last request has left."""
+        """Make new requests wait, without a timeout. Updates go on."""
         self._holds += 1
         try:
             yield
         finally:
             self._holds -= 1
             self.changed()
-
-    def _admit(self, stream: str, constraint: Constraint, applied: Applied | None) -> Admission:
-        task = asyncio.current_task()
-        assert task is not None
-        admission = Admission(stream, constraint, applied, task)
-        self._inside.add(admission)
-        return admission
-
-    @contextmanager
-    def _queued(self, stream: str, constraint: Constraint) -> Iterator[Callable[[], None]]:
-        """Gives what enters the constraint among the waiting ones, once; it leaves with the context."""
-        entry = (stream, constraint)
-        queued = False
-
-        def queue() -> None:
-            nonlocal queued
-            if not queued:
-                queued = True
-                self._waiting.append(entry)
-                self.wanted.set()
-
-        try:
-            yield queue
-        finally:
-            if queued:
-                self._waiting.remove(entry)
-
-    async def wait(self, timeout_s: float | None = None) -> None:
-        """Wait for the next change, or until the time has passed."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
-                await self._changed.wait()
 
     # -- moving ---------------------------------------------------------------------------------------------
 
@@ -316,13 +292,16 @@ class AdmissionGate:
     ) -> AsyncIterator[None]:
         """Wait for the requests that `drain` selects, enter `guard`, and close the gate for an update to `order`.
 
-        A flush needs an idle engine, so all requests are drained if one is due or becomes due. Those still running
-        after `drain_s` seconds are preempted with the error `cut`. Raises GatewayStoppingError.
+        A flush needs an idle engine, so all requests are drained for one, but an adapter's own come first. Those that
+        have had `drain_s` seconds to generate are preempted with the error `cut`. Raises GatewayStoppingError.
         """
         assert stream not in self.updates, "one move of a stream at a time"
+        while self.loading:
+            await self.wait()
         try:
             while True:
-                drain = Drain.ALL if self.state.needs_flush(stream) else drain
+                if self.state.needs_flush(stream) and (drain is not Drain.STREAM or stream in self.updates):
+                    drain = Drain.ALL
                 update = self.updates[stream] = Update(stream, order, drain, drain_s, load_s=load_s)
                 await self._drain(update, cut)
                 async with guard():
@@ -331,7 +310,9 @@ class AdmissionGate:
                         yield
                         return
         finally:
-            del self.updates[stream]
+            if (closed_s := self.updates.pop(stream).closed_s) is not None:
+                for other in self.updates.values():
+                    other.began_s += time.monotonic() - closed_s
             self.changed()
 
     def _conflicting(self, update: Update) -> list[Admission]:
@@ -343,10 +324,10 @@ class AdmissionGate:
                 if not (inside := self._conflicting(update)):
                     return
                 self.dispatch(Draining(update.stream, waits=not all(each.cut for each in inside)))
-                left_s = update.began_s + update.drain_s - time.monotonic()
+                left_s = math.inf if self.loading else update.began_s + update.drain_s - time.monotonic()
                 if left_s <= 0:
                     self.preempt(inside, cut)
-                await self.wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
+                await self.wait(left_s if left_s > 0 else math.inf)  # a cancelled request leaves by itself
         finally:
             self.dispatch(Draining(update.stream, waits=False))
         raise GatewayStoppingError("the gateway is stopping")

@@ -22,6 +22,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
+from ..net.delivery import serve_http
 from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access
 from .admission import PARTIAL_S, AdmissionGate
 from .core.state import RUNNING
@@ -65,7 +66,6 @@ EngineKind = Literal["sglang", "vllm", "openai", "none"]
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-_SHUTDOWN_S: Final = 1.0
 _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
 _ANSWER_S: Final = PARTIAL_S + 1.0
@@ -73,7 +73,6 @@ _ANSWER_S: Final = PARTIAL_S + 1.0
 _HURRY_S: Final = 1.0
 """The same after a second signal, whose 3 s must also suffice to resume the engine."""
 _STOPPED: Final = "the gateway stopped before this request had finished"
-_BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
 
 
@@ -202,12 +201,8 @@ async def serve_gateway(
             right = ControlRight(client, config.streams, config.access, guest_port)
             saved = PauseFile(client.socket, f"gateway {listener.getsockname()[:2]} {config.streams}")
             role = await _leader(config, client, gate, right, saved, stack, updater_type)
-        runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
-        await runner.setup()
-        stack.push_async_callback(runner.cleanup)
+        delivered = await stack.enter_async_context(serve_http(role.app, listeners, config.access.tls, role.finished))
         stack.push_async_callback(_end_requests, gate)
-        for each in listeners:
-            await web.SockSite(runner, each, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
@@ -225,13 +220,13 @@ async def serve_gateway(
             gate.stop()
             registered.cancel()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(role.finished(), config.grace_s)
+                await asyncio.wait_for(delivered(), config.grace_s)
             if running := gate.running:
                 _log.warning("aborting requests", requests=len(running))
             gate.preempt(running, GatewayStoppingError(_STOPPED))
             limit_s = _ANSWER_S if any(each.preempted for each in running) else _ABORT_S
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(role.finished(), limit_s if running or gate.updates else 0)
+                await asyncio.wait_for(delivered(), limit_s if running or gate.updates else 0)
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)

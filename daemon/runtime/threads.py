@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -136,6 +137,13 @@ async def first(*works: Awaitable[T]) -> T:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     return next(task for task in tasks if task in done).result()
+
+
+async def within(timeout_s: float, work: Awaitable[object]) -> None:
+    """Await `work`, but give it up without an error after this long, which may be infinite."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
+            await work
 
 
 async def cancellable(work: Awaitable[T]) -> T:

@@ -33,8 +33,8 @@ class Log(NamedTuple):
     fields: Mapping[str, object]
 
 
-Effects = list[Cut | Log | Literal["wake", "poll"]]
-"""The two words say to wake whoever waits for a change, and to poll the engine now."""
+Effects = list[Cut | Log | Literal["wake", "admit", "poll"]]
+"""The words say to wake the gateway's tasks, to wake the waiting requests too, and to poll the engine now."""
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -46,13 +46,17 @@ class Event(msgspec.Struct, frozen=True):
 
 def handle(state: GatewayState, event: Event, now_s: float) -> Effects:
     """Apply an event to the state, and return what has to be done about it."""
-    before, blocked = _snapshot(state), state.blocked
+    before, blocked, offer = _snapshot(state), state.blocked, _offer(state)
     effects = event._apply(state, now_s) or []  # noqa: SLF001 -- nothing else may call it
     if _snapshot(state) == before:
         return effects
     if (why := state.blocked) != blocked and Fault.DOWN not in state.faults:  # a supervisor logs its own reasons
         effects.append(Log("info", "not serving" if why else "serving", {"reason": why} if why else {}))
-    return [*effects, "wake"]
+    return [*effects, "wake" if (why, _offer(state)) == (blocked, offer) else "admit"]
+
+
+def _offer(state: GatewayState) -> object:
+    return "trainer" in state.holds, [(each.applied, each.lost) for each in state.streams.values()]
 
 
 def _snapshot(state: GatewayState) -> object:
@@ -205,7 +209,8 @@ class Followed(Event, frozen=True):
     adapter: str = ""
 
     def _apply(self, state: GatewayState, _now_s: float) -> None:
-        state.streams = {**state.streams, self.stream: Stream(self.stream, self.adapter)}
+        stream = state.streams.get(self.stream) or Stream(self.stream)
+        state.streams, stream.adapter = {**state.streams, self.stream: stream}, self.adapter
 
 
 class Confirmed(Event, frozen=True):
@@ -219,7 +224,8 @@ class Confirmed(Event, frozen=True):
     def _apply(self, state: GatewayState, _now_s: float) -> None:
         stream = state.streams[self.stream]
         if stream.applied or not self.by_delta:
-            stream.applied, stream.path, stream.lost = self.applied, stream.path if self.by_delta else self.path, ""
+            stream.applied, stream.path = self.applied, stream.path if self.by_delta else self.path
+            stream.lost = stream.lost if stream.phase is State.RESUMING else ""  # it serves only after the resume
 
 
 class Lost(Event, frozen=True):
@@ -343,7 +349,7 @@ class Stepped(Event, frozen=True):
         stream = state.streams[self.stream]
         stream.phase, stream.target = after(stream.phase, self.step), self.target or stream.target
         if self.step is transitions.Event.RESUMED:
-            stream.failure, stream.failed_moves = None, 0
+            stream.failure, stream.failed_moves, stream.lost = None, 0, "" if stream.applied else stream.lost
 
 
 class FilesNeeded(Event, frozen=True):

@@ -202,7 +202,7 @@ class GatewayState:
     def may_update(self, version: VersionInfo, now_s: float) -> bool:
         """Return whether an attempt may begin. A failure delays only that version, and adapters follow the model."""
         stream, model = self.streams[version.stream], self.model
-        awaits_model = model.lost or (model.target and not (model.applied or model.failure))
+        awaits_model = model.lost or not (model.applied or model.failure or model.phase is State.IDLE)
         if self.unavailable or (stream.adapter and awaits_model):
             return False
         if stream.failure is None or stream.target is None or stream.target.manifest != version.manifest:

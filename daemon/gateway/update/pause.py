@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 
 from ..core.events import Cached, Held, PauseSent
-from ..core.state import RUNNING, Pause
+from ..core.state import RUNNING, Fault, Pause
 from ..drivers.base import EngineError, EngineRefusedError
 from .context import UpdateContext
 
@@ -83,7 +83,7 @@ class PauseControl:
 
     async def for_trainer(self, pause: Pause) -> None:
         """During a trainer's pause, stop the running requests or let them go on. Return when the engine has done so."""
-        if "trainer" in self._state.holds and (self._state.frozen or pause != RUNNING):
+        if "trainer" in self._state.holds and (self._state.frozen or pause != RUNNING or self._state.why(Fault.PAUSED)):
             self._gate.dispatch(Held("trainer", pause))
             while True:
                 async with self._lock:

@@ -4,8 +4,8 @@ Invariant: the label changes only while the gate is closed and the engine is pau
 load and every host has released its lease in good order. A failed delta or load is followed by a full reload, then by
 one that also aborts requests. If that fails too, the stream has no version until a later attempt succeeds.
 
-Two steps take a lease under a lock: the reload after a delta that had none, and the calibration. Neither does so if
-the lease would wait for a rebuild.
+Two steps take a lease under a lock: the reload after a delta that had none, and a load that leaves a calibration.
+Neither does so if the lease would wait for a rebuild.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class VersionSwitch:
                 may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
-                    load, plan, loads, later = await self._load(follower, version, ready, plan, lease, holds)
+                    load, plan, loads, later = await self._load(version, ready, plan, lease, holds)
                     self._gate.dispatch(Stepped(stream.name, Event.CONFIRMED))
                     with self.prefixes.carried(stream.name, kept=load.keep_cache):
                         self._slots.label(version, load.path, doubts | later, by_delta=plan.method == "delta")
@@ -130,7 +130,7 @@ class VersionSwitch:
                 )
                 self.record(report)
                 if not stream.adapter:
-                    await self._calibrate(version, leased=leased or not follower.on_demand)
+                    await self._calibrate(version, holds)
         return report
 
     def record(self, report: MoveInfo) -> None:
@@ -154,7 +154,7 @@ class VersionSwitch:
         except VersionRefusedError:
             async with self._checked(load):  # a sleeping engine refuses every version
                 raise
-        if plan is None or self._state.why(Fault.DOWN, Fault.SUSPENDED):
+        if plan is None or self._state.unavailable:
             async with self._checked(load):  # it is not worth a rebuild or a drain either
                 pass
         return plan
@@ -162,16 +162,25 @@ class VersionSwitch:
     @contextlib.asynccontextmanager
     async def _checked(self, load: Load) -> AsyncIterator[None]:
         """Hold the engine lock. Raises PutOffError unless the engine is still as it was when `load` was planned."""
-        async with self._context.engine_lock:
-            await self._monitor.poll()
-            if self._state.unavailable or self._gate.applied(load.stream) != load.before:
-                raise PutOffError
-            yield
+        until_s = time.monotonic() + self._context.limits.stall_s
+        while time.monotonic() < until_s and not self._gate.stopping:
+            async with self._context.engine_lock:
+                await self._monitor.poll()
+                if self._state.why(Fault.DOWN, Fault.SUSPENDED) or self._gate.applied(load.stream) != load.before:
+                    break
+                if not self._state.unavailable:
+                    yield
+                    return
+            if load.before is None and self._state.why(Fault.UNCHECKED):
+                break  # no label would show that another process answers afterwards
+            await asyncio.sleep(self._context.watch_s)  # a brief fault should not cost the staging or the rebuild
+        raise PutOffError
 
     async def _may_keep_cache(self, load: Load, plan: Plan) -> bool:
         """Return whether the cached prefixes can outlive this update, if no request prevents it."""
         if load.adapter and self._state.streams[load.stream].lost:
-            return True  # or each retry would make the other streams' requests prefill again
+            # Or each retry would make the other streams' requests prefill again. An older driver cannot keep them.
+            return hasattr(self._context.engine, "drop_embeddings")
         if not self.prefixes.may_carry(load.before, load.applied):
             return False
         reloads = plan.method == "full" or plan.reload or plan.check
@@ -204,18 +213,18 @@ class VersionSwitch:
 
     async def _load(
         self,
-        follower: Follower,
         version: VersionInfo,
         load: Load,
         plan: Plan,
         lease: AsyncLease | None,
         holds: contextlib.AsyncExitStack,
     ) -> tuple[Load, Plan, int, frozenset[str]]:
-        """Load until the engine confirms, then release the leases.
+        """Load until the engine confirms, then release the leases. A calibration gets a new one in `holds`.
 
         Returns the final load and plan, the attempts, and the doubts that a reload has cleared. Only a successful
         release proves that the files did not change during the load.
         """
+        follower = self._context.followers[load.stream]
         failure: DaemonError = EngineAnswerError("never tried")
         for attempt, full in enumerate(LOADS, start=1):
             if attempt > 1:
@@ -223,10 +232,11 @@ class VersionSwitch:
                     break  # requests are refused, and not held, until the engine is back or the files are rebuilt
                 self._gate.dispatch(Stepped(load.stream, Event.RETRY))
                 _log.warning("load failed", version=version.version, attempt=attempt - 1, reason=str(failure))
-            if isinstance(failure, FilesDifferError) and await self._slots.finds_damage(follower, version):
-                break  # the leased files are damaged or unchecked
-            if full and not load.adapter:  # the reset aborts requests, whose answers must not pass for whole ones
+            differs = isinstance(failure, FilesDifferError)
+            if differs or (full and not load.adapter):  # the requests' tokens may be wrong, or the reset aborts them
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {version.version} failed; retry"))
+            if differs and await self._slots.finds_damage(follower, version):
+                break  # the leased files are damaged or unchecked
             try:
                 if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
                     plan = Plan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
@@ -252,7 +262,10 @@ class VersionSwitch:
                 continue
             doubts = frozenset() if plan.method == "delta" else await self._slots.latest_doubts(follower)
             try:
-                await holds.aclose()
+                async with holds.pop_all():  # the leases overlap, or the slot could take the next version
+                    if lease and self._loader.calibrating and not load.adapter:
+                        with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
+                            await holds.enter_async_context(self._group.holding(version))
             except (LocalError, GroupNotReadyError) as error:
                 failure = error
                 break  # the bytes may have changed while they were read
@@ -260,14 +273,11 @@ class VersionSwitch:
         self._gate.dispatch(Lost(load.stream, f"loading version {version.version} failed: {failure}"))
         raise failure
 
-    async def _calibrate(self, version: VersionInfo, *, leased: bool) -> None:
+    async def _calibrate(self, version: VersionInfo, holds: contextlib.AsyncExitStack) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
         try:
-            if self._loader.calibrating:
-                async with contextlib.AsyncExitStack() as holds:
-                    with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
-                        if leased:
-                            await holds.enter_async_context(self._group.holding(version))
+            async with holds:
+                if self._loader.calibrating:
                     await self._loader.calibrate()
             await self._loader.update_layout()
         except (EngineError, GroupNotReadyError, LocalError) as error:

@@ -161,7 +161,7 @@ class Updater:
                 continue
             is_behind = follower.head is not None and (stream.applied is None or follower.head > stream.applied.order)
             self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
-            await self.gate.wait(self.context.watch_s if version else None)
+            await self.gate.wait(self.context.watch_s)
 
     def _next(self, follower: Follower) -> VersionInfo | None:
         """Return the version that a stream loads next, among those that this host holds."""
@@ -205,7 +205,7 @@ class Updater:
     async def _prepare_model(self, follower: Follower, version: VersionInfo) -> None:
         self.loader.on_demand = follower.on_demand
         if self.monitor.may_adopt:
-            await self.monitor.look()  # the engine may have the weights already
+            await self.monitor.adopt()  # the engine may have the weights already
             if self.state.model.applied or self.state.unavailable:
                 raise PutOffError
         await self.slots.repair_if_suspect(version)

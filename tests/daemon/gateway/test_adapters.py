@@ -182,3 +182,35 @@ async def test_an_adapter_that_waits_for_a_long_request_delays_no_other_stream(t
     await engine.allow(None)
     assert (await two.request).json()["weight_version_end"] == 21
     await two.until(lambda s: s.streams[1].applied.version == 22)
+
+
+async def test_a_drain_does_not_count_the_time_in_which_another_stream_loads(two, node, engine):
+    await node.commit(22, stream="critic")
+    await two.until(lambda s: s.state == "pausing")
+    engine.faults["/v1/load_lora_adapter" if engine.kind == "vllm" else "/load_lora_adapter"] = ["wait"]
+    await node.commit(12, stream="poet")
+    await two.until(lambda s: s.state == "loading")
+    gate = two.updater.gate
+    gate.updates["critic"].began_s -= 3600
+    gate.loading.closed_s -= 3600
+    gate.changed()
+    engine.go_on.set()
+    await two.until(lambda s: len(s.moves) == 4)
+    await engine.allow(None)
+    assert (await two.request).status == 200
+
+
+async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open_gateway, node, vllm):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
+    await adapter_at(gateway, 11)
+    await vllm.allow(0)
+    image = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,"}}]}]
+    request = asyncio.create_task(gateway.generate("/v1/completions", model="model", messages=image))
+    await vllm.until(lambda: vllm.running)
+    vllm.faults["/v1/load_lora_adapter"] = ["refuse"] * 3
+    await node.commit(12, stream="poet")
+    await adapter_at(gateway, 12)
+    await vllm.allow(None)
+    assert ((await request).status, vllm.count("/reset_encoder_cache")) == (200, 0)

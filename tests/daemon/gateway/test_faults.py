@@ -227,8 +227,7 @@ async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on
     await node.commit(2, proven=False)
     await gateway.at(2)
     await node.withdraw()
-    await gateway.until(lambda s: s.applied is None or s.applied.version == 1)
-    await gateway.at(1)
+    await gateway.until(lambda s: s.ready and s.applied.version == 1)
     await node.commit(2)
     await gateway.at(2)
 
@@ -237,7 +236,7 @@ async def test_a_proven_version_that_a_daemon_without_doubts_withdraws_is_not_se
     await node.commit(2)
     await gateway.at(2)
     await node.withdraw()
-    assert (await gateway.at(1)).moves[-1].method == "full"
+    assert (await gateway.until(lambda s: s.ready and s.applied.version == 1)).moves[-1].method == "full"
     assert (await gateway.generate()).json()["meta_info"]["weight_version_end"] == 1
     await node.commit(2)
     assert len((await gateway.at(2)).moves) == 4
@@ -271,3 +270,19 @@ async def test_an_engine_that_answers_garbage_when_asked_what_it_holds_is_not_tr
     assert (await gateway.generate()).status == 503
     sglang.faults.clear()
     await gateway.until(lambda s: s.ready)
+
+
+async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_gateway, node, sglang):
+    await node.commit(1)
+    gateway = await open_gateway(sglang, wait_on_update_calls=True)
+    await gateway.at(1)
+    await sglang.allow(0)
+    request = asyncio.create_task(gateway.generate())
+    await sglang.until(lambda: sglang.running)
+    await gateway.ask("/pause_generation", {"mode": "in_place"})
+    sglang.faults["/continue_generation"] = ["refuse"] * 100_000
+    assert [(await gateway.ask("/continue_generation", {})).status for _ in range(2)] == [503, 503]
+    sglang.faults.clear()
+    assert ((await gateway.ask("/continue_generation", {})).status, sglang.paused) == (200, False)
+    await sglang.allow(None)
+    assert (await request).status == 200

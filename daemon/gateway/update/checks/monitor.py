@@ -19,6 +19,8 @@ from .slot_health import SlotHealth
 
 _PINGS: Final = 10
 """Pings within one limit."""
+_REST: Final = 2
+"""Stall limits between the pings of an idle engine, for each worker that spins. By default they cost 0.02 cores."""
 _CUT: Final = 0.5
 """Running requests get this share of the stall limit on top, because ending them loses their work."""
 
@@ -54,10 +56,14 @@ class EngineMonitor:
 
     async def _keep_pinging(self, engine: PluginEngine) -> None:
         """Reach the workers when the polls do not: without the plugin, and while the engine lock is held."""
-        limits = self._limits
+        limits, gate, admitted, reached_s = self._limits, self._gate, 0, time.monotonic()
         while True:
             await asyncio.sleep(max(self._context.watch_s, min(limits.stall_s, limits.load_s) / _PINGS))
+            is_idle = not (gate.active or gate.admitted > admitted or gate.updates or limits.overdue)
             is_polled = self._state.workers and not self._context.engine_lock.locked()
+            if is_idle and not is_polled and time.monotonic() < reached_s + _REST * limits.stall_s * engine.spinners:
+                continue
+            admitted, reached_s = gate.admitted, time.monotonic()
             if limits.overdue or not (is_polled or limits.loading_s or Fault.DOWN in self._state.faults):
                 try:
                     await engine.ping()
@@ -76,11 +82,16 @@ class EngineMonitor:
         return bool(self._engine.loads and model.name and not (model.applied or model.lost))
 
     async def look(self) -> None:
-        """Take the locks, and poll the engine. It is adopted only between the attempts to load it."""
-        context, model = self._context, self._state.model
-        adopt = self.may_adopt and not (model.target and context.model_lock.locked())
-        async with context.model_lock if adopt else contextlib.nullcontext(), context.engine_lock:
-            await self.poll(adopt=adopt)
+        """Poll the engine. Once an attempt to load it has begun, only the update task adopts it."""
+        if self.may_adopt and not self._state.model.target:
+            return await self.adopt()
+        async with self._context.engine_lock:
+            return await self.poll()
+
+    async def adopt(self) -> None:
+        """Poll the engine, and label it if it already holds a version."""
+        async with self._context.model_lock, self._context.engine_lock:
+            await self.poll(adopt=True)
 
     async def poll(self, *, adopt: bool = False) -> None:
         """Under the engine lock, ask the engine what it holds, and send any pause or resume that is owed."""
@@ -119,5 +130,6 @@ class EngineMonitor:
                     with contextlib.suppress(EngineRefusedError):  # SGLang refuses while it has requests
                         await self._pauses.flush()
                 await self._slots.ask_group(follower)
-                self._slots.label(known, (await self._engine.running()).path)
+                if await self._engine.running() == running:  # or that gateway's last load has ended meanwhile
+                    self._slots.label(known, running.path)
                 return
