@@ -69,7 +69,7 @@ async def test_a_frozen_rank_is_out_of_service_until_it_thaws_and_a_dead_one_for
     updater.limits.stall_s = SHORT_S
     freeze()
     await outage("frozen while idle")
-    async with updater.context.lock:
+    async with updater.context.engine_lock:
         freeze()
         await outage("frozen under the engine lock")
     assert len(rig.gateway.status.moves) == 2, "a late answer costs no reload"

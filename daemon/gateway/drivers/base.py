@@ -464,6 +464,9 @@ class HttpEngine:
 class PluginEngine(HttpEngine, ABC):
     """Base class of the drivers whose engines may have the plugin."""
 
+    spinners = 0
+    """How many workers busy-wait for a second after a ping."""
+
     def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = (), model: bool = True) -> None:
         """Without `model`, the gateway updates only adapters, and no option of the engine is refused."""
         super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)

@@ -64,7 +64,7 @@ class Limits:
         self.stopped = ""
         """Why the engine's process must not be called, or ""."""
         self._least_load_s = load_s
-        self._longest_s = 0.0
+        self.longest_s = 0.0
         self._calls: list[_Call] = []
 
     @staticmethod
@@ -75,11 +75,11 @@ class Limits:
     @property
     def load_s(self) -> float:
         """The limit of a load: the configured one, or more for an engine that has proved to be slow."""
-        return max(self._least_load_s, _MARGIN * self._longest_s)
+        return max(self._least_load_s, _MARGIN * self.longest_s)
 
     def measured(self, load_s: float) -> None:
         """Note how long the engine took to start, or to load."""
-        self._longest_s = max(self._longest_s, load_s)
+        self.longest_s = max(self.longest_s, load_s)
 
     @property
     def loading_s(self) -> float:

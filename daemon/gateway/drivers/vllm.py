@@ -175,6 +175,7 @@ class VllmEngine(PluginEngine):
     async def _plugin_problem(self) -> str:
         """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
         self._extensible, expected = None, await self._worker_count()
+        self.spinners = expected if isinstance(expected, int) else 1
         workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
         if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
             return NO_PLUGIN

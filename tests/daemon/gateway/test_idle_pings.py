@@ -1,0 +1,57 @@
+"""Without the plugin, each ping makes vLLM's workers spin. So they are pinged often only under traffic."""
+
+import asyncio
+
+import pytest
+from daemon.single import until
+
+from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+from patchswarm.daemon.gateway.update.checks import monitor
+
+
+@pytest.fixture
+async def gateway(open_gateway, node, vllm, monkeypatch):
+    monkeypatch.setattr(monitor, "_PINGS", 10**6)  # as often as the polls
+    await node.commit(1)
+    running = await open_gateway(vllm, stall_timeout_s=600)
+    await running.at(1)
+    await polls(vllm)
+    vllm.calls.clear()
+    return running
+
+
+async def polls(vllm, count=5):
+    vllm.faults["/weight_info"] = [""] * count
+    await until(lambda: not vllm.faults["/weight_info"])
+
+
+async def test_workers_are_pinged_during_a_request_and_not_before_or_after(gateway, vllm):
+    await polls(vllm)
+    assert vllm.count("/collective_rpc") == 0
+    await vllm.allow(0)
+    request = asyncio.create_task(gateway.generate("/v1/completions"))
+    await until(lambda: vllm.count("/collective_rpc") >= 3)
+    await vllm.allow(None)
+    assert (await request).status == 200
+    await polls(vllm)
+    vllm.calls.clear()
+    await polls(vllm)
+    assert vllm.count("/collective_rpc") == 0
+
+
+async def test_a_request_between_two_pings_counts_as_traffic(gateway, vllm):
+    await gateway.generate("/v1/completions", max_tokens=1)
+    await until(lambda: ("/collective_rpc", {"method": "__dir__"}) in vllm.calls)
+
+
+async def test_a_worker_that_freezes_without_traffic_is_still_found(gateway, vllm):
+    vllm.workers_free.clear()
+    gateway.updater.limits.stall_s = 0.2
+    await gateway.until(lambda status: "a worker did not answer" in str(status.faults))
+
+
+async def test_the_workers_of_all_replicas_count_as_spinning(vllm):
+    vllm.replicas = 4
+    async with VllmEngine(vllm.url, load_timeout_s=60) as engine:
+        await engine.probe_plugin()
+        assert engine.spinners == 8
