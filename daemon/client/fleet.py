@@ -10,7 +10,7 @@ from urllib.parse import quote
 import msgspec
 
 from ...protocol.ids import StreamName
-from ...protocol.wire.manifest import Cause, EngineState, Phase, ShortId
+from ...protocol.wire.manifest import Cause, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
@@ -35,6 +35,8 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `patchswarm route` can send it requests; null if no router runs for the stream."""
     restarting: bool = False
     """Whether `patchswarm serve` is starting the engine. The gateway then holds the requests that ask to wait."""
+    reloading: bool = False
+    """Whether the engine reloads in its turn. The gateway holds requests meanwhile, so routers prefer the others."""
 
 
 class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,7 +95,7 @@ class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Turn(msgspec.Struct, frozen=True, kw_only=True):
-    """An engine that takes turns with the others of its stream to restart. A setup is a config and a tokenizer."""
+    """An engine that takes turns with its stream's others to restart or reload. A setup is a config and a tokenizer."""
 
     stream: StreamName
     id: ShortId
@@ -104,6 +106,9 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True):
     failed: ShortId = ""
     """That of the last setup with which it did not start."""
     cause: Cause = ""
+    reload: Reload = Reload.NONE
+    serves: tuple[_Number, _Number] = (0, 0)
+    """Its epoch and version while it waits to reload."""
 
     @property
     def state(self) -> EngineState:
@@ -118,6 +123,13 @@ class FleetTurns(msgspec.Struct, frozen=True, kw_only=True):
     """The stream's engines, by the IDs of their online nodes."""
     lag_s: float
     """For how long a node may keep a change to itself. It grows with the fleet."""
+    awaited: tuple[int, int] = (0, 0)
+    """The newest epoch and version for which a barrier may be waiting."""
+
+    @property
+    def fleet(self) -> dict[bytes, list[EngineState]]:
+        """`nodes`, as in their records."""
+        return {bytes.fromhex(node): [each.state for each in turns] for node, turns in self.nodes.items()}
 
 
 class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -219,7 +231,7 @@ def fleet_call(stream: str) -> ApiCall[FleetStatus]:
 
 
 def turns_call(stream: str) -> ApiCall[FleetTurns]:
-    """List the engines of a stream that take turns to restart."""
+    """List the engines of a stream that take turns."""
     return ApiCall("GET", stream_path(stream, "turns"), FleetTurns)
 
 

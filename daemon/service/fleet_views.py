@@ -8,7 +8,7 @@ from typing import Final
 
 from ...protocol.gossip.fleet_table import HostState, RouterState
 from ...protocol.ids import short
-from ...protocol.wire.reports import MAX_TEXT, RESTART, GatewayReport, Order
+from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order
 from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
 
 _NAMED: Final = 20
@@ -69,9 +69,10 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
                 serving=each.serving[1] if each.serving else None,
                 lag=lag(each.serving),
                 problem=each.problem,
-                method=each.method if each.serving else "",
+                method=each.method if each.serving and each.method != RELOAD else "",
                 reachable=missed_by(each) is None if routers and each.url else None,
                 restarting=host.online and each.serving is None and each.method == RESTART,
+                reloading=host.online and each.method == RELOAD,
             )
             for each in report.gateways
         ],

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..swarm.effects import Effect, Send
 from ..swarm.peer import PeerState
-from ..wire.manifest import NodeRecord
+from ..wire.manifest import NodeRecord, Reload
 from ..wire.messages import Report, Subscribe
-from ..wire.reports import MAX_SUBSCRIBED, HostReport, RouterReport, StreamReport, Subscription
+from ..wire.reports import MAX_AWAITED, MAX_SUBSCRIBED, HostReport, Order, RouterReport, StreamReport, Subscription
 from ..wire.serialization import pack
 from ..wire.signatures import peek, sign, verify
 from .fleet_table import FleetTable, HostState, RouterState
@@ -34,6 +34,7 @@ EXPIRY_S: Final = 3 * ROUND_S
 INTEREST_S: Final = 360.0
 """How long a stream stays observed after the last query: longer than any usual scrape interval."""
 
+_ANY_VERSION: Final = (2**63 - 1, 0)
 _BATCH_BYTES: Final = 32 * 1024
 _BUDGET_BYTES: Final = 1024 * 1024
 """What is accepted per signer and second. The minimum charges below also limit the number of messages."""
@@ -84,6 +85,7 @@ class ReportTree:
         self._table = FleetTable(gossip)
         self._branches: dict[bytes, _Branch] = {}
         self._rounds: dict[bytes, tuple[bytes, int]] = {}  # observer -> incarnation and last round; outlives a branch
+        self._awaited: dict[str, tuple[Order, float]] = {}  # stream -> version, and until when rounds name it
         self._charged: Counter[bytes] = Counter()
         self._suspects: set[bytes] = set()
         self._serial = 0
@@ -101,6 +103,20 @@ class ReportTree:
         self.observed[stream] = now_s
         if len(self.observed) > MAX_SUBSCRIBED:
             self._drop(next(iter(self.observed)))
+
+    def await_version(self, stream: str, version: Order, now_s: float) -> None:
+        """Tell the hosts that a barrier wants a version served. It costs a round only if engines wait for a turn."""
+        self._awaited[stream] = max(self._awaited.get(stream, (version, now_s)), (version, now_s + ROUND_S))
+        engines = (each for record in self._gossip.nodes.values() for each in record.engines if each.stream == stream)
+        if self.awaited(stream) < version and any(each.reload in {Reload.WAITING, Reload.ASIDE} for each in engines):
+            self._hurry(now_s)
+
+    def awaited(self, stream: str) -> Order:
+        """Return the newest version of a stream for which any node's barrier may be waiting."""
+        asking = [each.subscription for each in self._branches.values() if stream in each.subscription.streams]
+        if any(each.awaited is None for each in asking):
+            return _ANY_VERSION
+        return max((order for each in asking for name, order in each.awaited or () if name == stream), default=(0, 0))
 
     def hosts(self, stream: str, present: Mapping[bytes, NodeRecord], now_s: float) -> list[HostState]:
         """Return the hosts of an observed stream. `present` holds the nodes that gossip considers online."""
@@ -121,7 +137,10 @@ class ReportTree:
         self._table.begin_round(now_s)
         self._table.suspect(self._suspects, now_s)
         self._suspects.clear()
-        subscription = Subscription(self._me, self._next_serial(), tuple(self.observed))
+        awaited = tuple((stream, order) for stream, (order, _) in self._awaited.items())
+        self._awaited = {stream: each for stream, each in self._awaited.items() if now_s < each[1]}
+        told = awaited if len(awaited) <= MAX_AWAITED else None
+        subscription = Subscription(self._me, self._next_serial(), tuple(self.observed), told)
         self._join(subscription, Subscribe(sign(subscription, self.local.key)), None, now_s)
 
     def _hurry(self, now_s: float) -> None:

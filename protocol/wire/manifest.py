@@ -21,7 +21,9 @@ MAX_CAUSE: Final = 200
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
-REVISION: Final = 2
+FOLLOWERS_REVISION: Final = 3
+"""From this revision on, a node heeds `NodeRecord.follow` when it chooses neighbors and offers chunks."""
+REVISION: Final = 3
 """This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
 connection on a message type that it does not know."""
 
@@ -112,6 +114,16 @@ class Phase(StrEnum):
     RESTARTING = "restarting"
 
 
+class Reload(StrEnum):
+    """Where an engine is in the turns for long reloads. Releases up to 0.3.0 do not read it."""
+
+    NONE = ""  # it serves nothing, or takes no part
+    SERVING = "serving"
+    WAITING = "waiting"
+    BEGUN = "begun"  # it has taken a place, and still gets requests
+    ASIDE = "aside"  # it has taken a place, and routers prefer the others
+
+
 class EngineState(msgspec.Struct, frozen=True, array_like=True):
     """An engine that takes turns with the others of its stream. A setup is the digest of a config and a tokenizer."""
 
@@ -123,6 +135,9 @@ class EngineState(msgspec.Struct, frozen=True, array_like=True):
     failed: ShortId = ""
     """The last setup with which it did not start."""
     cause: Cause = ""
+    reload: Reload = Reload.NONE
+    serves: tuple[Counter, Counter] = (0, 0)
+    """Its epoch and version while it waits to reload. The oldest goes first."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -164,7 +179,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     slot_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)] = ()
     """The versions in the node's slots, for the streams whose head is pending."""
     engines: Annotated[tuple[EngineState, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
-    """The engines that `patchswarm serve` runs on the node."""
+    """The engines on the node. Up to 0.3.0, only those that `patchswarm serve` runs."""
     started_ms: Counter = 0
     """The Unix time at which this incarnation began. Of two that run at once, the earlier one speaks for the node."""
 

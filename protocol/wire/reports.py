@@ -19,6 +19,9 @@ MAX_REACHED: Final = 8192
 REACHED_ID_BYTES: Final = 4
 RESTART: Final = "restart"
 """The `method` of a gateway that serves nothing because its engine is being started."""
+RELOAD: Final = "reload"
+"""The `method` of a gateway whose engine reloads in its turn."""
+MAX_AWAITED: Final = 64
 
 Order = tuple[Counter, Counter]
 """(epoch, version)."""
@@ -69,13 +72,15 @@ class RouterReport(msgspec.Struct, frozen=True, array_like=True):
     reached: Annotated[bytes, msgspec.Meta(max_length=MAX_REACHED * REACHED_ID_BYTES)]
 
 
-class Subscription(msgspec.Struct, frozen=True, array_like=True):
+class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Asks every node to report these streams, now and whenever they change. Signed by the observer."""
 
     domain: ClassVar[bytes] = b"patchswarm subscription 1\0"
     observer: Digest
     round: Counter
     streams: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
+    awaited: Annotated[tuple[tuple[StreamName, Order], ...], msgspec.Meta(max_length=MAX_AWAITED)] | None = None
+    """The versions that its barriers want served. None, as up to 0.3.0, means that it may wait for any."""
 
 
 class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

@@ -1,11 +1,12 @@
-"""Turns to restart in a fleet whose head runs the last release."""
+"""Turns to restart and to reload in a fleet whose head runs the last release."""
 
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add
 from daemon.conftest import Fleet
 from daemon.serve.test_turns import generated, serve_on
-from support.released import THIRD, released_command
+from support.released import FOURTH, THIRD, released_command
 
+from daemon.gateway import test_reload_turns as reloads
 from patchswarm import AsyncClient
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -40,3 +41,21 @@ async def test_an_old_daemon_carries_the_turns_and_its_own_engine_restarts_at_on
                 assert await generated(serve.session, serve.url, wait_s=200) == (2, 2)
             assert fleet.head.client.wait_fleet("qwen", 2, timeout_s=120).reached == 2
         assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)]
+
+
+async def test_an_old_head_carries_the_turns_to_reload_and_its_barrier_ends_the_wait(root):
+    with Fleet(root) as fleet:
+        add(fleet, "head", released_command(FOURTH)).start()
+        for name in "ab":
+            add(fleet, name, CURRENT).start()
+        head, a, b = (fleet.nodes[name].home / "patchswarm.sock" for name in ("head", "a", "b"))
+        async with AsyncClient(head) as client, AsyncClient(b) as busy:
+            await reloads.publish(client, root, 1)
+            async with reloads.slow_host(head) as beside_old, reloads.slow_host(a) as beside_new:
+                await reloads.occupy(busy, beside_new)
+                await reloads.publish(client, root, 2)
+                await beside_old.at(2)
+                await beside_new.until(lambda status: status.note == reloads.WAITS.format(2))
+                assert [each.phase for (each,) in (await client._turns("qwen")).nodes.values()] == ["running"] * 3
+                assert (await client.wait_fleet("qwen", 2, hosts=2)).reached == 2
+        assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2

@@ -21,9 +21,9 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from ....protocol.gossip.turns import Restart
 from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
-from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ..core.events import Diagnosed, Lost, Started, Stopped
 from ..core.state import Fault
@@ -33,7 +33,6 @@ from .follower import Follower
 from .loader import VersionRefusedError
 from .startup_files import StartupFiles
 from .switch import MoveInfo, PutOffError
-from .turns import Restart, Turns
 from .updater import Updater
 
 _log: Final = structlog.get_logger(__name__)
@@ -51,13 +50,12 @@ class SupervisedUpdater(Updater):
         self._files: StartupFiles | None = None
         self._postponed: deque[str] = deque(maxlen=_POSTPONED)
         """The manifests of the last versions that need a restart."""
-        self.turns = Turns(self.context)
-        self.notes.append(lambda: self.turns.waiting)
         self.engine_stopped("it has not been started yet")
 
     def engine_stopped(self, why: str) -> None:
         """End all requests, and refuse new ones with this reason."""
         self.limits.stop("the engine is being replaced")  # open calls would delay its exit
+        self.turns.current()  # the weights that it has confirmed are about to be forgotten
         self.gate.dispatch(Stopped(why))
 
     async def engine_started(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> None:
@@ -91,7 +89,7 @@ class SupervisedUpdater(Updater):
                 self.slots.label(held, reported, doubts)
                 why, checked_s = "the engine started on this version", time.monotonic() - began_s
                 self.switch.record(MoveInfo(held.stream, held.version, 0, 0.0, 0.0, 0.0, "start", why, checked_s))
-            self.turns.engine_started(identity(held), files.setup)
+            self.turns.restarts.started(identity(held).order, files.setup, time.monotonic())
             self.gate.dispatch(Diagnosed(Fault.DOWN))
 
     async def wait_outdated(self) -> str:
@@ -102,7 +100,7 @@ class SupervisedUpdater(Updater):
             async with self.context.model_lock:  # an update that is running may make the restart needless
                 if time.monotonic() < until_s and (restart := self.turns.current()):
                     break
-        why = f"version {restart.version.version} needs a restart: {restart.change}"
+        why = f"version {restart.order[1]} needs a restart: {restart.change}"
         _log.info("draining the engine", reason=why, requests=self.gate.active)
         await self.gate.take_down(why, self.switch.drain_s)
         return why
@@ -111,10 +109,6 @@ class SupervisedUpdater(Updater):
     def served(self) -> Applied | None:
         """The version of the model that requests get now."""
         return None if self.state.blocked else self.state.model.applied
-
-    def turn(self) -> Turn:
-        """Return what the fleet's other engines are told."""
-        return self.turns.turn()
 
     def _next(self, follower: Follower) -> VersionInfo | None:
         version = super()._next(follower)
@@ -131,7 +125,8 @@ class SupervisedUpdater(Updater):
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
             if change and not self.gate.restarting:
-                self.turns.need(Restart(load.applied, setup, change))
+                self.turns.restarts.need(Restart(load.applied.order, load.applied.manifest, setup, change))
+                self.turns.end_reload(load.stream)
                 self._postponed.append(load.applied.manifest)
                 raise PutOffError
         if self.gate.restarting:

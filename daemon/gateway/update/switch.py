@@ -41,6 +41,7 @@ from .group_lease import DAEMON_DOWN
 from .loader import Plan, VersionRefusedError
 from .pause import PauseControl
 from .prefix_cache import PrefixCache
+from .turns import Turns
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -89,6 +90,7 @@ class VersionSwitch:
         self.reports: deque[MoveInfo] = deque(maxlen=16)
         """The last updates, newest last."""
         self.drain_s, self._quiesce = drain_s, quiesce
+        self.turns = Turns(context)
         self.prefixes = PrefixCache(context.gate, context.followers.values())
         self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group
         self._state, self._pauses, self._slots, self._monitor = context.gate.state, pauses, slots, monitor
@@ -109,6 +111,8 @@ class VersionSwitch:
                     return None
                 may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
+                if not await self.turns.begin_reload(version, self._reloaded_share(plan), self.drain_s):
+                    raise PutOffError
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
                     load, plan, loads, later = await self._load(version, ready, plan, lease, holds)
                     self._gate.dispatch(Stepped(stream.name, Event.CONFIRMED))
@@ -129,6 +133,8 @@ class VersionSwitch:
                     files_reason=stream.files_reason if follower.on_demand else "",
                 )
                 self.record(report)
+                self.turns.times.measured(self._reloaded_share(plan), report.paused_s)
+                self.turns.end_reload(stream.name)
                 if not stream.adapter:
                     await self._calibrate(version, holds)
         return report
@@ -139,6 +145,13 @@ class VersionSwitch:
         fields = {name: getattr(report, name) for name in ("stream", "version", "method", "reason")}
         rare = {name: value for name in ("relative", "files_reason") if (value := getattr(report, name))}
         _log.info("moved", **fields, paused_s=round(report.paused_s, 3), **rare)
+
+    def _reloaded_share(self, plan: Plan) -> float:
+        """Return how much of the model a plan reloads at most. Half is a guess, for a plugin that does not say."""
+        if plan.method == "full" or plan.check:
+            return 1.0
+        layout = self._loader.layout
+        return plan.reload * (1 - layout.patched_bytes / max(layout.total_bytes, 1) if layout else 0.5)
 
     async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> Plan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""

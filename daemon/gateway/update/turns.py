@@ -1,180 +1,173 @@
-"""Track which restart a supervised engine needs and how the last one ended, and wait for its turn in the fleet.
+"""Wait for an engine's turn in the fleet to restart or to do a long reload. `protocol.gossip.turns` decides.
 
-Invariant: only a version that this host has vetted makes a restart necessary. The fleet decides no more than when.
+Invariant: only a version that this host has vetted makes either necessary. The fleet decides no more than when.
 
-Locking: none. Only `wait` awaits, and it reads the state again after each await.
+Locking: none. An update that has to wait is put off, so it keeps no lock or lease, and is planned again in its turn.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import time
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Final
 
+import msgspec
 import structlog
 
-from ....protocol.gossip.turns import Limits, TurnQueue
-from ....protocol.wire.manifest import MAX_CAUSE, Phase
+from ....protocol.gossip.turns import LONG_S, SETTLE_S, Limits, ReloadQueue, ReloadTimes, Restart, Restarts, TurnQueue
+from ....protocol.wire.manifest import Reload
 from ...client.errors import LocalError, UnknownRouteError
-from ...client.fleet import Turn
+from ...client.fleet import FleetTurns, Turn
+from ...client.schemas import VersionInfo
 from ..core.state import Fault
-from ..version_policy import Applied
 from .context import UpdateContext
 
 _log: Final = structlog.get_logger(__name__)
 
 POLL_S: Final = 1.0
-RETRY_S: Final = 600.0
-"""The wait after a second failure with one setup. Each further failure doubles it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Restart:
-    """The newest version that needs a restart, the digest of its setup, and what it changes."""
-
-    version: Applied
-    setup: str
-    change: str
-
-
-@dataclass(frozen=True, slots=True)
-class _Failure:
-    restart: Restart
-    cause: str
-    count: int
-    at_s: float
+_NO_DAEMON: Final = "waits for the daemon"
 
 
 class Turns:
     """One engine's part in the fleet's turns."""
 
     def __init__(self, context: UpdateContext) -> None:
-        self.needed: Restart | None = None
-        self.waiting = ""
-        """Why an engine that still serves does not restart yet for a version that needs it."""
+        self.restarts, self.times = Restarts(self._refusal), ReloadTimes()
+        self.is_unready: Callable[[], bool] = lambda: False
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._id = secrets.token_hex(8)
-        self._setup = ""
-        """That of the last engine that has started."""
-        self._unconfirmed: Restart | None = None
-        """The restart for which that engine started, until its weights are confirmed. That may take a reload."""
-        self._failure: _Failure | None = None
-        self._news = asyncio.Event()
+        self._delays = {"restart": "", "long reload": ""}
+        self._queue: ReloadQueue | None = None
+        self._reload = Reload.SERVING
         self.configure(25, 3600.0)
 
     def configure(self, percent: int, start_timeout_s: float) -> None:
-        """Set the share of the engines that restart at a time. A restart also drains, and may rebuild the files."""
-        self._limits = Limits(percent, 2 * start_timeout_s)
+        """Set the share of the engines that take a turn at a time. A restart also drains, and may rebuild the files."""
+        self.percent, self._restart_s = percent, 2 * start_timeout_s
 
-    def need(self, restart: Restart) -> None:
-        """Note that a version needs a restart."""
-        if self.needed is None or restart.version.order > self.needed.version.order:
-            self.needed = restart
-            self._news.set()
+    def note(self) -> str:
+        """Return why an engine that still serves does not restart or reload yet, or ""."""
+        return "; ".join(filter(None, self._delays.values()))
 
-    def engine_started(self, version: Applied, setup: str) -> None:
-        """Note how a restart has ended. An engine that starts on an older version than was needed has fallen back."""
-        tried = self.needed or self._unconfirmed
-        if tried and version.order < tried.version.order:
-            self._fail(tried, self._refusal(tried) or "the engine did not start")
-            tried = None
-        self.needed, self._unconfirmed, self._setup = None, tried, setup
-        self._note_success()
+    def current(self) -> Restart | None:
+        """Take note of the engine's version, and return the restart that is still needed."""
+        if applied := self._state.model.applied:
+            self.restarts.confirmed(applied.order)
+        return self.restarts.needed
 
     def turn(self) -> Turn:
         """Return what the other engines are told."""
-        self._note_success()
-        needed, phase = self.needed or self._unconfirmed, Phase.RUNNING
-        if needed and (self._gate.restarting or not self.needed):
-            phase = Phase.RESTARTING
-            if cause := self._refusal(needed):
-                self._fail(needed, cause)
-        elif needed and not (Fault.SUSPENDED in self._state.faults or self._backs_off(needed)):
-            phase = Phase.WAITING
-        return Turn(
-            stream=self._state.model.name,
-            id=self._id,
-            phase=phase,
-            setup=needed.setup if needed and phase is not Phase.RUNNING else self._setup,
-            failed=self._failure.restart.setup if self._failure else "",
-            cause=self._failure.cause if self._failure else "",
+        self.current()
+        model, is_suspended, reload = self._state.model, Fault.SUSPENDED in self._state.faults, self._reload
+        if reload in {Reload.SERVING, Reload.WAITING} and (self._state.blocked or not model.applied):
+            reload = Reload.NONE
+        serves = model.applied.order if model.applied and reload is Reload.WAITING else (0, 0)
+        state = self.restarts.state(
+            model.name, self._id, time.monotonic(), is_down=self._gate.restarting, is_suspended=is_suspended
         )
+        return Turn(**msgspec.structs.asdict(state) | {"reload": reload, "serves": serves})
 
     async def wait(self) -> None:
         """Return once a restart is needed and it is this engine's turn. Meanwhile, say why the engine is behind."""
-        queue, told = None, ""
+        queue = None
         try:
             while True:
-                self._news.clear()
                 if (needed := self.current()) is None:
                     queue, why = None, ""
                 elif Fault.SUSPENDED in self._state.faults:
                     queue, why = None, "waits until the engine is woken up or resumed"
                 elif self._state.model.applied is None:
                     return  # it has no weights to go on with
-                elif self._failure and self._backs_off(needed):
-                    queue, why = None, f"that failed here: {self._failure.cause}"
+                elif cause := self.restarts.back_off(time.monotonic()):
+                    queue, why = None, f"that failed here: {cause}"
+                elif self.percent >= 100:
+                    return
                 else:
-                    if queue is None:
-                        queue = TurnQueue(self._limits, time.monotonic())
-                        self._gate.changed()  # the registration is sent at once
-                    if not (why := await self._delay(queue)) and needed is self.current():
+                    queue = queue or TurnQueue(Limits(self.percent, self._restart_s), time.monotonic())
+                    if not (why := self._delay(queue, await self._listed())) and needed is self.current():
                         return
-                text = f"version {needed.version.version} needs a restart, and {why}" if needed and why else ""
-                self.waiting = text
-                if needed and why and why != told:
-                    _log.info("restart postponed", reason=text, change=needed.change)
-                told = why
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_S if needed else None):
-                        await self._news.wait()
+                self._say("restart", why, *((needed.order[1], needed.change) if needed else ()))
+                await (asyncio.sleep(POLL_S) if needed else self._gate.wait())
         finally:
-            self.waiting = ""
+            self._say("restart", "")
 
-    def current(self) -> Restart | None:
-        """Return the restart that is needed, unless the engine has since taken a later version without one."""
-        applied = self._state.model.applied
-        if self.needed and applied and applied.order > self.needed.version.order:
-            self.needed = None
-        return self.needed
+    async def begin_reload(self, version: VersionInfo, share: float, drain_s: float) -> bool:
+        """Return whether an update that reloads this share of the model may begin. If not, it joins the queue.
 
-    async def _delay(self, queue: TurnQueue) -> str:
-        if self._limits.percent >= 100:
-            return ""
+        In its turn, the routers first get time to turn away, and the running requests to end. None is cut for that.
+        """
+        limits = self._context.limits
+        load_s = self.times.expected_s(share, version.size_bytes, limits.longest_s)
+        if load_s < LONG_S or self._state.model.applied is None:
+            return True
+        queue = self._queue = self._queue or ReloadQueue(Limits(self.percent, limits.load_s), load_s, time.monotonic())
+        if self._reload is not Reload.BEGUN and await self.delays(version):
+            return False
+        began_s, running = time.monotonic(), set(self._gate.running)
+        while queue.is_covered and not self._is_urgent(await self._listed()):
+            self._enter(Reload.ASIDE)
+            if time.monotonic() < began_s + SETTLE_S:
+                running = set(self._gate.running)
+            elif running.isdisjoint(self._gate.running) or time.monotonic() >= began_s + min(drain_s, load_s):
+                return True
+            await asyncio.sleep(POLL_S)
+        self._enter(Reload.BEGUN)
+        return True
+
+    async def delays(self, version: VersionInfo) -> bool:
+        """Return whether an update has to wait in the queue. If its turn has come, it takes its place."""
+        if (queue := self._queue) is None or version.stream != self._state.model.name:
+            return False
+        self._enter(Reload.WAITING)
+        listed = await self._listed()
+        queue.note_requests(self._gate.admitted, self._gate.active, time.monotonic())
+        why = "" if self._is_urgent(listed) else self._delay(queue, listed)
+        self._say("long reload", why, version.version, f"it takes about {queue.load_s:.0f} s")
+        self._enter(Reload.WAITING if why else Reload.BEGUN)
+        return bool(why)
+
+    def end_reload(self, stream: str, *, goes_on: bool = False) -> None:
+        """Free the engine's place. It stays in the queue if the update `goes_on` with another attempt."""
+        if self._queue and stream == self._state.model.name:
+            if not goes_on:
+                self._queue = None
+                self._say("long reload", "")
+            self._enter(Reload.WAITING if goes_on else Reload.SERVING)
+
+    def _is_urgent(self, listed: FleetTurns | None) -> bool:
+        """Return whether the old version is not served anyway, or a barrier, a request or a trainer waits for a new."""
+        model, follower = self._state.model, self._context.model
+        if self.percent >= 100 or model.applied is None or "trainer" in self._state.holds or self.is_unready():
+            return True
+        known = [follower.head or (0, 0), *((each.epoch, each.version) for each in follower.held)]
+        newer = [order[1] for order in known if order > model.applied.order]
+        is_asked = any(each.satisfied_by(number) for each in self._gate.waiting(model.name) for number in newer)
+        return is_asked or (listed is not None and listed.awaited > model.applied.order)
+
+    async def _listed(self) -> FleetTurns | None:
         try:
-            listed = await self._context.model.turns()
+            return await self._context.model.turns()
         except UnknownRouteError:
-            return ""  # a daemon of an earlier release knows of no other engine
+            return FleetTurns(nodes={}, lag_s=0.0)  # a daemon of an earlier release knows of no other engine
         except LocalError:
-            return "waits for the daemon"  # without which no engine can start
-        fleet = {bytes.fromhex(node): [each.state for each in turns] for node, turns in listed.nodes.items()}
-        return queue.delay(self.turn().state, fleet, listed.lag_s, time.monotonic())
+            return None
 
-    def _note_success(self) -> None:
-        if self._state.model.applied:
-            self._unconfirmed = None
-            if self._failure and self._failure.restart.setup == self._setup:
-                self._failure = None
+    def _delay(self, queue: TurnQueue | ReloadQueue, listed: FleetTurns | None) -> str:
+        return queue.delay(self.turn().state, listed.fleet, listed.lag_s, time.monotonic()) if listed else _NO_DAEMON
+
+    def _enter(self, reload: Reload) -> None:
+        if reload is not self._reload:
+            self._reload = reload
+            self._gate.changed()  # the registration is sent at once
+
+    def _say(self, what: str, why: str, version: int = 0, change: str = "") -> None:
+        told, self._delays[what] = self._delays[what], why and f"version {version} needs a {what}, and {why}"
+        if not told.endswith(why):
+            _log.info(f"{what} postponed", reason=self._delays[what], change=change)
 
     def _refusal(self, needed: Restart) -> str:
-        """Return why the engine did not start on the needed version or a later one, or ""."""
-        first = needed.version.order
-        later = [each.manifest for each in self._context.model.known if (each.epoch, each.version) >= first]
+        later = [each.manifest for each in self._context.model.known if (each.epoch, each.version) >= needed.order]
         refused = self._state.refusals(self._state.model.name)
-        return next(filter(None, map(refused.get, [needed.version.manifest, *later])), "")
-
-    def _fail(self, restart: Restart, cause: str) -> None:
-        last = self._failure if self._failure and self._failure.restart.setup == restart.setup else None
-        count = (last.count + (last.restart is not restart)) if last else 1
-        text = "".join(each if each.isprintable() else " " for each in cause[:MAX_CAUSE])
-        self._failure = _Failure(restart, text, count, time.monotonic())
-
-    def _backs_off(self, needed: Restart) -> bool:
-        """A later version may mend what failed, so one is tried at once. Trying each would keep the engine down."""
-        if (last := self._failure) is None or last.restart.setup != needed.setup:
-            return False
-        doublings = last.count - (needed.version.order > last.restart.version.order)
-        return doublings > 0 and time.monotonic() < last.at_s + RETRY_S * 2 ** (doublings - 1)
+        return next(filter(None, map(refused.get, [needed.manifest, *later])), "")

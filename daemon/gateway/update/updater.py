@@ -76,7 +76,8 @@ class Updater:
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
         self.verifier = Verifier(context, verify_period_s)
-        self.notes: list[Callable[[], str]] = []
+        self.turns = self.switch.turns
+        self.notes: list[Callable[[], str]] = [self.turns.note]
         """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
@@ -108,7 +109,7 @@ class Updater:
 
     def turn(self) -> Turn | None:
         """Return the engine's state in the fleet's turns, if it takes part."""
-        return None
+        return self.turns.turn() if self.state.model.name else None
 
     def refusal(self, follower: Follower) -> str:
         """Return why the newest version of a stream on this host was refused, or "".
@@ -155,11 +156,13 @@ class Updater:
         stream = self.state.streams[follower.target.stream]
         while True:
             version = self._next(follower)
-            if version and not self.gate.stopping and self.state.may_update(version, time.monotonic()):
+            may_update = version and not self.gate.stopping and self.state.may_update(version, time.monotonic())
+            if version and may_update and not await self.turns.delays(version):
                 await self._try(follower, version)
                 await asyncio.sleep(0)
                 continue
             is_behind = follower.head is not None and (stream.applied is None or follower.head > stream.applied.order)
+            self.turns.end_reload(stream.name, goes_on=bool(version or (is_behind and not self.refusal(follower))))
             self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
             await self.gate.wait(self.context.watch_s)
 
@@ -195,10 +198,12 @@ class Updater:
         except WeightsDifferError as error:
             self.gate.dispatch(Compared("delta", error.args[0]))
         except VersionRefusedError as error:
+            self.turns.end_reload(stream.name)
             return self.gate.dispatch(Refused(version, str(error), {each.manifest for each in follower.known}))
         except (EngineError, GroupNotReadyError, LocalError) as error:
             if isinstance(error, GroupRefusedError) and not stream.adapter:
                 self._not_held = version.manifest
+            self.turns.end_reload(stream.name, goes_on=isinstance(error, UnknownVersionError))
             return self.gate.dispatch(Failed(version, str(error), superseded=isinstance(error, UnknownVersionError)))
         return self.gate.dispatch(Ended(stream.name))
 

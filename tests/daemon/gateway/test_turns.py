@@ -9,13 +9,12 @@ from daemon.single import until
 from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
 from patchswarm.daemon.client.fleet import FleetTurns, Turn
 from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.core.events import Confirmed, Diagnosed, Followed, Lost, StartsFailed, Stopped
+from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.update import turns as module
-from patchswarm.daemon.gateway.update.attempts import Attempts
-from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
-from patchswarm.daemon.gateway.update.follower import Target
-from patchswarm.daemon.gateway.update.serving import ServingState
-from patchswarm.daemon.gateway.update.turns import RETRY_S, Restart, Turns
+from patchswarm.daemon.gateway.update.turns import Turns
 from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.protocol.gossip.turns import RETRY_S, Restart
 from patchswarm.protocol.wire.manifest import Phase
 
 BUSY = FleetTurns(nodes={"aa": [Turn(stream="s", id="1", phase=Phase.RESTARTING, setup="new")]}, lag_s=0)
@@ -29,10 +28,9 @@ class Engine:
     """Serves version 1. `answer` is what its daemon says about the fleet, or raises."""
 
     def __init__(self):
-        self.gate, self.attempts, self.answer, self.now_s = AdmissionGate(), Attempts(), BUSY, 0.0
-        self.serving = ServingState(self.gate, "vllm")
-        self.serving.followers = [SimpleNamespace(target=Target("s"), known=[], doubts=DoubtTracker(), turns=self._ask)]
-        self.turns = Turns(self.gate, self.serving, self.attempts)
+        self.gate, self.answer, self.now_s = AdmissionGate(), BUSY, 0.0
+        self.gate.dispatch(Followed("s"))
+        self.turns = Turns(SimpleNamespace(gate=self.gate, model=SimpleNamespace(known=[], turns=self._ask)))
         self.start(1, "old")
 
     async def _ask(self):
@@ -41,12 +39,12 @@ class Engine:
         return self.answer
 
     def start(self, number, setup):
-        self.gate.apply("s", version(number))
-        self.turns.engine_started(version(number), setup)
-        self.serving.bring_up()
+        self.gate.dispatch(Confirmed("s", version(number)))
+        self.turns.restarts.started((1, number), setup, self.now_s)
+        self.gate.dispatch(Diagnosed(Fault.DOWN))
 
     def need(self, number, setup="new"):
-        self.turns.need(Restart(version(number), setup, "it changes the chat template"))
+        self.turns.restarts.need(Restart((1, number), f"m{number}", setup, "it changes the chat template"))
 
     def told(self):
         turn = self.turns.turn()
@@ -65,7 +63,7 @@ def engine(monkeypatch):
     "release",
     [
         lambda engine: engine.turns.configure(100, 3600),
-        lambda engine: engine.gate.forget("s"),
+        lambda engine: engine.gate.dispatch(Lost("s", "they differ")),
         lambda engine: setattr(engine, "answer", UnknownRouteError("an earlier release")),
         lambda engine: setattr(engine, "answer", FleetTurns(nodes={}, lag_s=0)) or setattr(engine, "now_s", 60),
     ],
@@ -73,23 +71,23 @@ def engine(monkeypatch):
 async def test_the_wait_says_why_and_ends(engine, release):
     engine.need(2)
     waiting = asyncio.create_task(engine.turns.wait())
-    await until(lambda: engine.serving.delay == "version 2 needs a restart, and waits until one engine has tried it")
+    await until(lambda: engine.turns.note() == "version 2 needs a restart, and waits until one engine has tried it")
     engine.answer = NotRunningError("gone")
-    await until(lambda: engine.serving.delay.endswith("waits for the daemon"))
-    engine.serving.suspended = True
+    await until(lambda: engine.turns.note().endswith("waits for the daemon"))
+    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED, "asleep"))
     release(engine)
-    await until(lambda: "woken up" in engine.serving.delay)
-    engine.serving.suspended = False
+    await until(lambda: "woken up" in engine.turns.note())
+    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED))
     await waiting
-    assert engine.serving.delay == ""
+    assert engine.turns.note() == ""
 
 
 def test_a_later_version_that_needs_no_restart_withdraws_the_wish(engine):
     engine.need(3)
     engine.need(2, "older")
-    engine.gate.apply("s", version(2))
-    assert (engine.turns.current().version, engine.told()) == (version(3), ("waiting", "new", ""))
-    engine.gate.apply("s", version(4))
+    engine.gate.dispatch(Confirmed("s", version(2)))
+    assert (engine.turns.current().order, engine.told()) == ((1, 3), ("waiting", "new", ""))
+    engine.gate.dispatch(Confirmed("s", version(4)))
     assert (engine.turns.current(), engine.told()) == (None, ("running", "old", ""))
 
 
@@ -101,8 +99,8 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
             assert engine.told() == ("running", "old", "new")
             engine.now_s += 1
         assert engine.told()[:2] == ("waiting", "new")
-        engine.serving.engine_stopped("starting")
-        engine.attempts.refused[f"m{number}"] = "bad\x1b[2J" + "x" * 300
+        engine.gate.dispatch(Stopped("starting"))
+        engine.gate.dispatch(StartsFailed({f"m{number}": "bad\x1b[2J" + "x" * 300}))
         assert engine.told() == ("restarting", "new", "new")
         assert engine.turns.turn().cause == "bad [2J" + "x" * 193
         engine.start(1, "old")
@@ -115,25 +113,25 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
 @pytest.mark.parametrize("is_reloaded", [True, False])
 def test_a_restart_keeps_its_place_and_is_no_success_until_the_weights_are_confirmed(engine, is_reloaded):
     engine.need(2)
-    engine.serving.engine_stopped("starting")
-    engine.serving.lose("its own load is not confirmed")
-    engine.turns.engine_started(version(2), "new")
-    engine.serving.bring_up()
+    engine.gate.dispatch(Stopped("starting"))
+    engine.gate.dispatch(Lost("s", "its own load is not confirmed"))
+    engine.turns.restarts.started((1, 2), "new", engine.now_s)
+    engine.gate.dispatch(Diagnosed(Fault.DOWN))
     assert (engine.told(), engine.turns.current()) == (("restarting", "new", ""), None)
     if is_reloaded:
-        engine.gate.apply("s", version(2))
+        engine.gate.dispatch(Confirmed("s", version(2)))
         assert engine.told() == ("running", "new", "")
-        engine.serving.engine_stopped("it has crashed")
+        engine.gate.dispatch(Stopped("it has crashed"))
         assert engine.told() == ("running", "new", "")
     else:
-        engine.serving.engine_stopped("it has served nothing")
+        engine.gate.dispatch(Stopped("it has served nothing"))
         engine.start(1, "old")
         assert engine.told() == ("running", "old", "new")
 
 
 def test_an_engine_that_is_asleep_keeps_no_place_from_the_others(engine):
     engine.need(2)
-    engine.serving.suspended = True
+    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED, "asleep"))
     assert engine.told() == ("running", "old", "")
-    engine.serving.suspended = False
+    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED))
     assert engine.told() == ("waiting", "new", "")
