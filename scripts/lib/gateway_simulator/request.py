@@ -1,0 +1,69 @@
+"""Draw a client's request, and record what became of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import msgspec
+
+from .engine import TOKEN_S, Generation
+from .network import Call
+from .scenario import DRAIN_S, MODEL, Trouble
+from .world import World
+
+
+@dataclass(eq=False, kw_only=True)
+class Request:
+    """One generation request."""
+
+    number: int
+    stream: str
+    length: int = 1
+    constraint: dict[str, int] = field(default_factory=dict)
+    keyed: bool = True
+    streamed: bool = False
+    partial: bool = False
+    sent_s: float
+    ended_s: float | None = None
+    generation: Generation | None = None
+    received: int = 0
+    """How many tokens the client has got."""
+
+    @classmethod
+    def draw(cls, world: World, number: int) -> Request:
+        """Choose a request."""
+        random = world.random
+        stream = random.choice(world.scenario.streams)
+        request = cls(number=number, stream=stream, length=random.randint(1, 8), sent_s=world.loop.now_s)
+        if world.has(Trouble.LONG_REQUESTS, 0.25):
+            request.length = int(random.uniform(0.4, 1.6) * DRAIN_S / TOKEN_S)
+        if world.scenario.constraints and random.random() < 0.4:
+            bound = random.choice(["min_version", "min_version", "exact_version", "max_version", "min_cache_version"])
+            request.constraint = {bound: world.versions[stream][-1].number + random.choice([-1, 0, 0, 0, 1])}
+            if random.random() < 0.3:
+                request.constraint["wait_s"] = random.choice([0, 8])
+        request.keyed = not world.has(Trouble.UNKEYED_REQUESTS, 0.25)
+        request.streamed = request.keyed and random.random() < 0.3
+        request.partial = random.random() < 0.5
+        return request
+
+    def __str__(self) -> str:
+        traits = {"unkeyed": not self.keyed, "streamed": self.streamed, "partial": self.partial, **self.constraint}
+        listed = "".join(f" {name}={value}" for name, value in traits.items() if value is not False)
+        return f"request {self.number} for {self.length} tokens of {self.stream}{listed}"
+
+    def accepts(self, version: int) -> bool:
+        """Return whether a version meets the constraint. It does not use the gateway's own code for that."""
+        bound = self.constraint.get
+        oldest = max(bound("min_version", 0), bound("min_cache_version", 0))
+        return oldest <= version <= bound("max_version", version) and version == bound("exact_version", version)
+
+    def call(self) -> Call:
+        """Return it as an HTTP call. The engine learns its number from `seed`, and half of all share a session."""
+        body: dict[str, object] = {"seed": self.number, "max_tokens": self.length, "stream": self.streamed}
+        if self.stream != MODEL:
+            body["model"] = self.stream
+        if self.constraint:
+            body["weight_version"] = self.constraint
+        headers = {"X-Patchswarm-Partial": str(self.partial)} | ({"X-Session-Id": "episode"} if self.number % 2 else {})
+        return Call("POST", "/v1/completions" if self.keyed else "/v1/score", msgspec.json.encode(body), headers)

@@ -1,0 +1,69 @@
+"""Check that labels name the weights behind them, that versions are never mixed, and that constraints hold."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..request import Request
+from ..scenario import MODEL, Trouble
+from .evidence import NOTICE_S, Evidence
+
+
+def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], headers: Mapping[str, str]) -> None:
+    """Judge a response, or one event of a stream, by the forward passes that made its tokens."""
+    generation, what = request.generation, f"request {request.number}"
+    assert generation is not None
+    tokens, fields = generation.tokens[request.received : answer["tokens"]], answer.get("meta_info", answer)
+    prefixes = generation.prefixes[request.received : answer["tokens"]]
+    request.received = answer["tokens"]
+    if "X-Weight-Version" not in headers:
+        if request.constraint:
+            seen.fail("constraint", f"{what} asked for {request.constraint}, and its answer has no label")
+        if Trouble.GATEWAY_RESTARTS not in seen.faults.suffered:  # a new one passes requests on before its first load
+            seen.fail("label", f"the answer to {what} has none")
+        return
+    numbers = [used[request.stream][0].number for used in generation.tokens[: request.received]]
+    if answer["finish_reason"]:
+        start, end, cache = (fields[f"weight_version_{name}"] for name in ("start", "end", "cache"))
+    else:  # only a stream's last event names the end
+        start, end, cache = int(headers["X-Weight-Version"]), max(numbers), int(headers["X-Weight-Version-Cache"])
+    for ranks in (ranks for used in (*tokens, *prefixes) for ranks in used.values()):
+        if len({each.number for each in ranks}) > 1:
+            seen.fail("mixed versions", f"{what} was computed by ranks with {ranks}")
+        for damage in (damage for each in ranks for damage in each.damage):
+            if damage.found_s and seen.faults.calm_s(damage.found_s) > NOTICE_S:
+                seen.fail("doubt", f"{what} or its prefix is from {ranks}, as is known since {damage.found_s:.3f}")
+    for number in numbers:
+        if not start <= number <= end:
+            seen.fail("label", f"{what} is labelled {start} to {end}, and has a token of version {number}")
+        if not request.accepts(number):
+            seen.fail("constraint", f"{what} asked for {request.constraint}, and has a token of version {number}")
+    for number in (used[request.stream][0].number for used in prefixes):
+        if not cache <= number <= end:
+            seen.fail("prefix", f"{what} is labelled with a cache of {cache} to {end}, and used one of {number}")
+    scenario, reached = seen.world.scenario, seen.world.reached
+    if cache < max(start - scenario.prefix_cache_age, request.constraint.get("min_cache_version", 0)):
+        seen.fail("prefix", f"{what} began on version {start}, with a cache of version {cache}")
+    if scenario.quiesce and start != end:
+        seen.fail("label", f"{what} ran from version {start} to {end} in spite of quiesce")
+    reached["answer across an update"] += start != end
+    reached["answer on an older prefix"] += cache != start
+    reached["answer with a constraint"] += bool(request.constraint)
+    reached["answer of an adapter"] += request.stream != MODEL
+    reached["answer without a cache key"] += not request.keyed
+
+
+def check_served(seen: Evidence, served: Mapping[str, int]) -> None:
+    """Judge the versions of the streams that are ready, unless the engine cannot generate now."""
+    if (engine := seen.engine()) and not (engine.paused or engine.asleep):
+        for stream, number in served.items():
+            if {each.number for each in engine.holds(stream)} != {number}:
+                seen.fail("status", f"it reports {number}-{stream}, and the ranks have {engine.holds(stream)}")
+
+
+def check_order(seen: Evidence, before: Mapping[str, int], now: Mapping[str, int]) -> None:
+    """An older version may follow a newer one only after a time without any."""
+    for stream, number in now.items():
+        if number < before.get(stream, 0):
+            seen.fail("order", f"{stream} went from version {before[stream]} back to {number}")

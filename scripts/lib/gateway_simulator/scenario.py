@@ -1,0 +1,100 @@
+"""Draw a run's set-up from its seed.
+
+Each run has only a few kinds of trouble. Those then meet often, and runs with few of them can be judged strictly.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from random import Random
+from typing import Final, Literal
+
+MODEL: Final = "model"
+"""The stream of the model's own weights. An adapter's stream has the adapter's name."""
+TROUBLE_S: Final = 18.0
+"""How long trouble is made. The gateway's limits below are shortened to fit."""
+STALL_S: Final = 5.0
+LOAD_S: Final = 12.0
+DRAIN_S: Final = 10.0
+PAUSE_S: Final = 12.0
+VERIFY_S: Final = 10.0
+LONG_S: Final = 4.0
+"""A longer reload takes a turn."""
+
+
+class Trouble(StrEnum):
+    """What can happen in a run, besides publishes and requests."""
+
+    ENGINE_CALLS = "faulty engine calls"
+    DAEMON_CALLS = "faulty daemon calls"
+    MEMBER_CALLS = "faulty calls between nodes"
+    FAILED_WRITES = "failed writes of weights"
+    BIT_FLIPS = "bit flips"
+    DAMAGED_FILES = "damaged files"
+    BAD_VERSIONS = "bad versions"
+    NO_DELTAS = "versions without a delta"
+    NEW_SETUPS = "new configs"
+    LONG_REQUESTS = "long requests"
+    UNKEYED_REQUESTS = "unkeyed requests"
+    TRAINER_PAUSES = "trainer pauses"
+    OTHER_PAUSES = "pauses by somebody else"
+    SICK_ENGINES = "engines that cannot generate"
+    ENGINE_RESTARTS = "engine restarts"
+    DAEMON_RESTARTS = "daemon restarts"
+    GATEWAY_RESTARTS = "gateway restarts"
+
+
+_FREQUENT: Final = (Trouble.ENGINE_CALLS, Trouble.TRAINER_PAUSES, Trouble.LONG_REQUESTS, Trouble.BAD_VERSIONS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """What all hosts of a run have in common."""
+
+    engine: Literal["vllm", "sglang"]
+    plugin: bool
+    supervised: bool
+    hosts: int
+    nodes: int
+    """Of each host's engine."""
+    streams: tuple[str, ...]
+    on_demand: bool
+    quiesce: bool
+    constraints: bool
+    prefix_cache_age: int
+    reload_s: float
+    fault_rate: float
+    """The share of the faulty calls among those that change something."""
+    troubles: tuple[Trouble, ...]
+
+    @classmethod
+    def draw(cls, random: Random) -> Scenario:
+        """Choose a set-up."""
+        hosts = random.choice([2, 2, 3]) if random.random() < 0.06 else 1
+        supervised = random.random() < (0.7 if hosts > 1 else 0.3)
+        adapters = random.choice([(), (), (), ("a",), ("a", "b")]) if hosts == 1 else ()
+        only_adapters = len(adapters) > 1 and not supervised and random.random() < 0.5
+        share = random.choice([0.05, 0.2, 0.2, 0.4]) / hosts
+        troubles = {each for each in Trouble if random.random() < share + 0.25 / hosts * (each in _FREQUENT)}
+        if hosts > 1:
+            troubles.add(random.choice([Trouble.NEW_SETUPS, Trouble.NO_DELTAS]))
+        return cls(
+            engine="vllm" if random.random() < 0.5 else "sglang",
+            plugin=random.random() < 0.88,
+            supervised=supervised,
+            hosts=hosts,
+            nodes=2 if hosts == 1 and random.random() < 0.15 else 1,
+            streams=adapters if only_adapters else (MODEL, *adapters),
+            on_demand=random.random() < 0.35,
+            quiesce=random.random() < 0.15,
+            constraints=hosts == 1 or random.random() < 0.3,
+            prefix_cache_age=random.choice([0, 0, 2]),
+            reload_s=LONG_S + 0.5 if hosts > 1 else random.choice([0.2, 0.2, 0.5, 0.5, 1.2, 1.2, 6.0]),
+            fault_rate=random.choice([0.03, 0.1, 0.25]),
+            troubles=tuple(sorted(troubles)),
+        )
+
+    def __str__(self) -> str:
+        settings = (f"{name}={value}" for name, value in vars(self).items() if name != "troubles")
+        return f"{' '.join(settings)}; {', '.join(self.troubles) or 'no trouble'}"
