@@ -7,7 +7,6 @@ import contextlib
 import os
 import socket
 import time
-import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
@@ -36,7 +35,7 @@ from ...storage.space import Space
 from ..api.auth import Right
 from ..api.server import LocalConfig, serve_local
 from ..config.home import Home, read_token
-from ..config.schema import Config, Local, Stream
+from ..config.schema import NOT_SERVED, Config, Local, Stream
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
@@ -163,8 +162,9 @@ class Node:
         self.unusable: dict[str, str] = {}
         """Why each stream whose slots could not be opened failed."""
         self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
-        if not config.streams.follow:
-            self.driver.swarm.set_follow(served_streams.load(chunks.parent), time.monotonic())
+        if NOT_SERVED in config.streams.follow:
+            served = filter(config.streams.follows, served_streams.load(chunks.parent))
+            self.driver.swarm.set_follow(tuple(served), time.monotonic())
         context = PublishContext(
             self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads, lambda: self.config
         )
@@ -248,7 +248,7 @@ class Node:
             self._tasks.create_task(self._chores.retaining())
             self._tasks.create_task(self._chores.scrubbing())
             self._tasks.create_task(self._lifecycle.run())
-            if not self.config.streams.follow:
+            if NOT_SERVED in self.config.streams.follow:
                 self._tasks.create_task(self._lifecycle.follow_served(self._served))
             self._tasks.create_task(self._trainer.run())
             self._tasks.create_task(self._routing.run())

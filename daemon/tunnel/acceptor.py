@@ -17,6 +17,7 @@ import structlog
 from ...protocol.gossip.state import Gossip
 from ...protocol.ids import digest, short
 from ..pki.tls import Streams
+from ..runtime.threads import cancellable
 from .multiplexer import MAX_STREAMS, Stream, Tunnel
 
 _log: Final = structlog.get_logger(__name__)
