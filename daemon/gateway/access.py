@@ -8,7 +8,7 @@ import os
 import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
@@ -42,7 +42,7 @@ FLOOR_HEADER: Final = "X-Patchswarm-Floor"
 UNREADY_HEADER: Final = "X-Patchswarm-Unready"
 """Names the one stream that a refusal concerns. Its status is 307, which HAProxy counts as no failure of the host."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
-ADAPTER_STREAM: Final = getattr(web, "RequestKey", web.AppKey)("adapter", str)  # aiohttp 3.10 has only the latter
+ADAPTER_STREAM: Final[Any] = getattr(web, "RequestKey", web.AppKey)("adapter", str)  # aiohttp 3.10 has only the latter
 """Set on a request whose refusal would concern only this stream, if its router knows UNREADY_HEADER."""
 HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 
