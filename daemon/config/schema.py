@@ -172,6 +172,10 @@ class Storage(Section, frozen=True):
     ] = 0.05
 
 
+NOT_SERVED: Final = "!not-served"
+"""Earlier releases read this as the exclusion of one stream, so they can still use such a home."""
+
+
 class Streams(Section, frozen=True):
     """Which streams this node follows."""
 
@@ -179,7 +183,7 @@ class Streams(Section, frozen=True):
         tuple[str, ...],
         _doc(
             "Stream names or globs such as 'qwen-*'; '!NAME' excludes a stream. "
-            "With [], the node follows the streams that its gateways serve."
+            "'!not-served' excludes those that no gateway on this host serves."
         ),
     ] = ("*",)
 

@@ -115,6 +115,7 @@ class FleetService:
         if router is None:
             self.routing.remove(name)
             return Tunnels()
+        self.served.begin()
         tunnels = await self.routing.put(name, router)
         signed_key = self._rights.vouch(bytes.fromhex(router.key)) if router.key else b""
         return msgspec.structs.replace(tunnels, cluster=self._rights.cluster, signed_key=signed_key)
@@ -162,6 +163,8 @@ class FleetService:
         """Return whether a gateway for the stream is missing here, or else this host has another job."""
         if self._gateways.has_worker():
             return False
+        if self.served.may_return(stream):
+            return True
         if served := self.served.latest():
             return stream in served
         own = self._gossip.nodes.get(self._driver.node)
@@ -209,10 +212,8 @@ class FleetService:
             epoch = latest[0] if latest else self._gossip.next_epoch(stream)
             routers = self._routers(stream)
             count = tally(hosts, (epoch, version), quorum, until, routers)
-            if until == "serving" and not count.met:
-                self._look_for_other_gateways(count.stragglers)
-                if latest and (epoch, version) <= latest:
-                    self._tree.await_version(stream, (epoch, version), time.monotonic())
+            if until == "serving" and not count.met and latest and (epoch, version) <= latest:
+                self._tree.await_version(stream, (epoch, version), time.monotonic())
             left_s = deadline_s - time.monotonic()
             if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
@@ -278,12 +279,6 @@ class FleetService:
         self._tree.observe(stream, now_s)
         self._driver.flush()
         return self._tree.hosts(stream, self._driver.swarm.presence.online(), now_s)
-
-    def _look_for_other_gateways(self, hosts: list[HostState]) -> None:
-        """Observe the other streams of hosts without a gateway. Up to 0.3.0, they tell of those only when asked."""
-        idle = (host for host in hosts if host.source is Source.REPORT and not host.report.gateways)
-        for stream in {head.stream for host in idle for head in host.record.all_heads} & self._gossip.streams.keys():
-            self._tree.observe(stream, time.monotonic())
 
     def _is_first_round(self, hosts: list[HostState]) -> bool:
         is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S

@@ -1,8 +1,9 @@
-"""Track the streams that this host's engines use. A node with an empty `streams.follow` follows exactly these."""
+"""Track the streams that this host's engines use. With "!not-served" in `streams.follow`, it follows only these."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -14,8 +15,10 @@ from ...protocol.ids import check_stream_name
 from ..client.fleet import Registration
 from ..config.home import SERVE, write_private
 
-LINGER_S: Final = 10.0
-"""How long a stream stays followed while only other streams are served, so that a gateway can register again."""
+START_S: Final = 5.0
+"""After the first registration with a new daemon, the other gateways that run register within this time."""
+LINGER_S: Final = 30.0
+"""How long a stream stays followed while only other streams are served, so that its gateway can restart."""
 _FILE: Final = f"{SERVE}/.streams"
 
 
@@ -27,13 +30,23 @@ class ServedStreams:
         self._registered: dict[str, tuple[float, frozenset[str]]] = {}  # name -> expiry and streams
         self._last: frozenset[str] = frozenset()
         self._unused_s: dict[str, float] = {}
+        self._named_s: dict[str, float] = {}
+        self._began_s = math.inf
+
+    def begin(self) -> None:
+        """Note that local programs reach the daemon."""
+        self._began_s = min(self._began_s, self._clock())
 
     def put(self, name: str, registration: Registration | None) -> None:
         """Store a registration, or remove it with None."""
+        self.begin()
+        now_s = self._clock()
+        self._named_s = {each: at_s for each, at_s in self._named_s.items() if now_s < at_s + LINGER_S}
+        self._named_s.update(dict.fromkeys(self.live(), now_s))
         self._registered.pop(name, None)
         if registration is not None:
             streams = frozenset(_valid([*registration.streams, *registration.holds][:MAX_STREAMS]))
-            self._registered[name] = self._clock() + registration.ttl_s, streams
+            self._registered[name] = now_s + registration.ttl_s, streams
         self._last = self.latest()
 
     def live(self) -> frozenset[str]:
@@ -45,6 +58,10 @@ class ServedStreams:
     def latest(self) -> frozenset[str]:
         """Return the streams that are served now or, while no gateway runs, those that were served last."""
         return self.live() or self._last
+
+    def may_return(self, stream: str) -> bool:
+        """Return whether a gateway of the stream may be about to register, after its restart or the daemon's."""
+        return self._clock() < max(self._began_s + START_S, self._named_s.get(stream, -math.inf) + LINGER_S)
 
     def abandoned(self, streams: Iterable[str]) -> list[str]:
         """Return those of `streams` for which every call in the last LINGER_S has found only others served."""

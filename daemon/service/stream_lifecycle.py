@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from ...protocol.gossip.carriers import streams_to_carry
 from ...protocol.gossip.state import MAX_STREAMS
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
@@ -18,7 +19,7 @@ from ..admin.copies import Copies
 from ..admin.inventory import Inventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
-from ..config.schema import Config
+from ..config.schema import NOT_SERVED, Config
 from ..errors import HomeError
 from ..publish.context import PublishContext
 from ..publish.restore_guard import is_catching_up
@@ -29,6 +30,7 @@ from . import served_streams
 
 _log: Final = structlog.get_logger(__name__)
 
+CARRY_S: Final = 10.0
 CHECK_S: Final = 1.0
 
 
@@ -80,18 +82,28 @@ class StreamLifecycle:
 
     async def follow_served(self, served: served_streams.ServedStreams) -> None:
         """Follow the streams that this host's engines use, until cancelled."""
-        saved = self._swarm.settings.follow
+        saved, due_s, carried = self._swarm.settings.follow, 0.0, set[str]()
         while True:
-            if new := served.live().difference(self._swarm.settings.follow):
-                _log.info("following served streams", streams=sorted(new))
+            if due_s <= time.monotonic():
+                carried, due_s = await self._carried(), time.monotonic() + CARRY_S
+            wanted = set(filter(self._host.config.streams.follows, served.live() | carried))
+            if new := wanted.difference(self._swarm.settings.follow):
+                _log.info("following streams", served=sorted(new - carried), for_earlier_releases=sorted(new & carried))
                 self._context.driver.set_follow(tuple(sorted(new.union(self._swarm.settings.follow))))
-            for stream in served.abandoned(self._swarm.settings.follow):
+            for stream in served.abandoned(set(self._swarm.settings.follow) - carried):
                 await self._unfollow(stream)
             if (follow := self._swarm.settings.follow) != saved:
                 with contextlib.suppress(HomeError, OSError):  # a full disk is reported elsewhere, and this is retried
                     await finish(asyncio.to_thread(served_streams.save, self._inventory.home, follow))
                     saved = follow
             await asyncio.sleep(CHECK_S)
+
+    async def _carried(self) -> set[str]:
+        """Return the streams that peers of earlier releases can get only through this node."""
+        swarm, gossip = self._swarm, self._gossip
+        peers, online = [peer.node for peer in swarm.connected()], set(swarm.presence.online())
+        nodes, streams = dict(gossip.running()), list(gossip.streams)
+        return await asyncio.to_thread(streams_to_carry, nodes, swarm.node, gossip.publishers(), peers, online, streams)
 
     async def _unfollow(self, stream: str) -> None:
         """Stop fetching a stream, unless a reader or a trainer still uses it. Its files stay."""
@@ -160,7 +172,7 @@ class StreamLifecycle:
             raise InvalidRequestError(
                 f"this node follows {stream} and would download it again",
                 remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first'
-                if self._host.config.streams.follow
+                if NOT_SERVED not in self._host.config.streams.follow
                 else "it stops once this host serves only other streams",
             )
         if not force and (only_copy := self._only_copy(self._copies(), stream)):

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from msgspec.structs import replace
-
 from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
 from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, gateway_id
@@ -142,8 +140,6 @@ class FleetTable:
             if entry and stream in entry.streams:
                 report, source, age_s = entry.streams[stream], Source.REPORT, now_s - entry.received_s
                 online = answers and (restarted or not record.stopped)
-                if report.role is Role.ROLLOUT and not report.gateways and _serves_others(record, entry, stream):
-                    report = replace(report, role=Role.WORKER)
             else:
                 online = (node in present or (entry is not None and not record.stopped)) and (answers or is_mixed)
                 source = Source.PENDING if record.revision and answers and online else Source.RECORD
@@ -171,13 +167,6 @@ class FleetTable:
                 reached = entry.reached.get(stream) if entry else None
                 routers.append(RouterState(node, entry.latest.name if entry else "", record, reached or frozenset()))
         return routers
-
-
-def _serves_others(record: NodeRecord, entry: _Entry, stream: str) -> bool:
-    """Whether a host has an engine for another stream. Up to 0.3.0, such a host calls itself a rollout host in all."""
-    return any(each.stream != stream for each in record.engines) or any(
-        each.gateways for each in entry.streams.values()
-    )
 
 
 def _from_record(record: NodeRecord, stream: str, source: Source) -> StreamReport:

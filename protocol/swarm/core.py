@@ -22,7 +22,7 @@ from ..gossip.topology import FULL_MESH, Topology, label_of
 from ..ids import digest, matches_stream, short
 from ..rng import Rng
 from ..scheduler.downloader import Downloader
-from ..wire.manifest import Beacon, NodeRecord, Revocation
+from ..wire.manifest import FOLLOWERS_REVISION, Beacon, NodeRecord, Revocation
 from ..wire.messages import (
     PROTOCOL_VERSION,
     BlockReject,
@@ -161,9 +161,13 @@ class Swarm:
             for attempt in [each.attempt for each in downloader.inventory.patches.values() if each.stream == stream]:
                 downloader.inventory.forget(attempt)
                 downloader.plans.forget(attempt)
-        if self._unfollowed & after:
-            # A peer offers a chunk once, and never to a node that has had it. A new connection resets that.
-            self.disconnect("following a stream again", now_s)
+        self._now_s = now_s
+        for stream in sorted(self._unfollowed & after):
+            # A peer offers chunks again if it saw this node leave the stream. Otherwise that takes a new connection.
+            has_told = not matches_stream(peek(self._record, NodeRecord).follow, stream)
+            for peer in list(self.peers.values()):
+                if peer.follows(stream) and not (has_told and peer.speaks(FOLLOWERS_REVISION)):
+                    self._hangup(peer, "following a stream again")
         self._unfollowed = (self._unfollowed & gossip.streams.keys() | before) - after
         for held in (gossip.streams, gossip.openings, gossip.manifests, gossip.transitions):
             for value in held.values():

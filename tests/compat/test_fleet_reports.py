@@ -31,14 +31,13 @@ def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
-@pytest.mark.parametrize("old", ["head", "llama"])
-def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, release, old):
+def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, release):
     """Each host is named after the stream that it serves. That of llama follows both streams."""
-    programs = {"head": CURRENT, "llama": CURRENT, old: released_command(release)}
+    programs = {"head": released_command(release), "llama": CURRENT}
     with Fleet(root) as fleet:
         for name, program in programs.items():
             add(fleet, name, program).start()
-        add(fleet, "qwen", CURRENT, streams={"follow": []}).start()
+        add(fleet, "qwen", CURRENT, streams={"follow": ["*", "!not-served"]}).start()
         client, step = fleet.head.client, next(checkpoints(tmp_path))
         for stream in "qwen", "llama":
             client.publish(step, stream=stream)
@@ -47,3 +46,7 @@ def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, r
         client.wait_fleet("qwen", hosts=2, until="committed")
         assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
         assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]
+
+        downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})
+        downgraded.start()
+        assert downgraded.client.wait("qwen", 1, 120)

@@ -204,7 +204,7 @@ def serve(
     daemon = socket.expanduser().absolute() if socket else config.local.socket
     is_ours = home.is_initialised() and daemon == config.local.socket and os.access(home.root, os.W_OK)
     settings = gateway_config(config, daemon)
-    for name in settings.streams if is_ours and config.streams.follow else ():
+    for name in settings.streams if is_ours else ():
         if not config.streams.follows(name):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
     main.run(
@@ -264,14 +264,16 @@ def _join(
     """Join as a host that follows what it serves, or wait while another `serve` does so for the same home."""
     import structlog
 
+    from ...config.schema import NOT_SERVED
     from ...service import served_streams
 
     if joining["site"] is None:
         raise click.UsageError("Missing option '--site', which joining needs.")
+    joining = joining | {"streams": {"follow": ("*", NOT_SERVED)}}
     until_s = time.monotonic() + _JOIN_WAIT_S
     while not home.is_initialised():
         try:
-            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, streams={"follow": ()}, **joining)
+            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
             served_streams.save(home.root, streams)
             rebuild = config.storage.rebuild
             structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)

@@ -9,7 +9,7 @@ from support.streams import model, write_tree
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError
 from patchswarm.daemon.client.fleet import Registration, RouterRegistration, ServedVersion
-from patchswarm.daemon.config.schema import Streams
+from patchswarm.daemon.config.schema import NOT_SERVED, Streams
 from patchswarm.daemon.service import served_streams, stream_lifecycle
 from patchswarm.daemon.service.served_streams import LINGER_S, ServedStreams
 from patchswarm.protocol.gossip.presence import downloads
@@ -31,10 +31,11 @@ async def following(member, monkeypatch):
     """Start the member again with this `streams.follow`."""
     monkeypatch.setattr(stream_lifecycle, "CHECK_S", 0.02)
     monkeypatch.setattr(served_streams, "LINGER_S", 0.0)
+    monkeypatch.setattr(served_streams, "START_S", 0.0)
     await member.stop()
 
     def start(*follow, **storage):
-        config = replace(member.config, streams=Streams(follow=follow))
+        config = replace(member.config, streams=Streams(follow=follow or ("*", NOT_SERVED)))
         return Single(member.home, replace(config, storage=replace(config.storage, **storage))).running()
 
     return start
@@ -120,7 +121,35 @@ async def test_a_list_keeps_its_streams_and_a_barrier_waits_only_for_their_engin
             await client.wait_fleet("llama", timeout_s=0)
 
 
-async def test_a_routers_own_node_holds_up_no_barrier(head, root):
+@pytest.mark.parametrize("limit", ["START_S", "LINGER_S"])
+async def test_a_barrier_waits_for_the_second_gateway_after_a_restart(head, root, following, monkeypatch, limit):
+    monkeypatch.setattr(served_streams, limit, 600.0)
+    await publish(head, root, 1, "qwen", "llama")
+    head.node.service.hosts.register("g", serving("qwen"))
+    async with following("*") as host, AsyncClient(head.config.local.socket) as client:
+        hosts = host.node.service.hosts
+        hosts.register("first", serving("llama"))
+        if limit == "LINGER_S":
+            hosts.register("second", serving("qwen"))
+            hosts.register("second", None)
+        await client.wait_fleet("llama")
+        await client.wait_fleet("qwen", hosts=2, until="committed")
+        with pytest.raises(BarrierTimeoutError, match=r"1 of 2 .*no gateway"):
+            await client.wait_fleet("qwen", timeout_s=0)
+
+
+async def test_a_host_adds_what_it_carries_and_keeps_its_exclusions(head, root, following, monkeypatch):
+    monkeypatch.setattr(stream_lifecycle, "streams_to_carry", lambda *_: {"llama"})
+    await publish(head, root, 1, "qwen", "llama")
+    async with following("!adapter", NOT_SERVED) as host:
+        host.node.service.hosts.register("g", serving("qwen", "adapter"))
+        for stream in "qwen", "llama":
+            await host.committed(stream, 1)
+        assert host.driver.swarm.settings.follow == ("llama", "qwen")
+
+
+async def test_a_routers_own_node_holds_up_no_barrier(head, root, monkeypatch):
+    monkeypatch.setattr(served_streams, "START_S", 0.0)
     await publish(head, root, 1, "qwen")
     head.node.service.hosts.register("g", serving("qwen"))
     async with member_of(head, root) as router, AsyncClient(head.config.local.socket) as client:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.versions import key_of, node_record, raw
 
+from patchswarm.protocol.gossip.carriers import streams_to_carry
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.gossip.topology import FAR_LINKS, FULL_MESH, Topology, wanted_links
 from patchswarm.protocol.ids import digest
@@ -172,6 +173,26 @@ def test_the_followers_of_a_stream_reach_each_other_without_other_nodes(streams)
                 mine.add(other)
                 linked[other].add(me)
     assert reachable(linked, min(linked)) == set(linked)
+
+
+def test_one_neighbor_carries_a_stream_for_an_earlier_release_that_cannot_be_dialed():
+    nodes = {node: replace(record, follow=("new",), revision=3) for node, record in fleet([30, 30]).items()}
+    old = min(nodes)
+    nodes[old] = replace(nodes[old], follow=("*",), addresses=())
+    neighbors = sorted(node for node in wanted_links(nodes, old, set()) if nodes[node].addresses)
+
+    def carried(*offline):
+        online = set(neighbors) - set(offline)
+        found = {me: streams_to_carry(nodes, me, set(), [old], online, ["new", "old"]) for me in online}
+        return {me: streams for me, streams in found.items() if streams}
+
+    assert carried() == {}
+    nodes[old] = replace(nodes[old], revision=2)
+    assert carried() == {neighbors[0]: {"old"}}
+    assert carried(neighbors[0]) == {neighbors[1]: {"old"}}
+    for node, expected in (neighbors[0], {neighbors[0]: {"old"}}), (neighbors[-1], {}):
+        nodes[node] = replace(nodes[node], follow=("new", "old"))
+        assert carried() == expected
 
 
 def test_a_node_that_nobody_heard_of_yet_wants_everyone():

@@ -71,8 +71,10 @@ def test_the_pages_of_a_patch_reach_a_follower_behind_other_streams_hosts():
 
 
 @pytest.mark.parametrize("missed", [0, 2])
-def test_a_running_node_starts_stops_and_resumes_following(missed):
+@pytest.mark.parametrize("revision", [2, 3])
+def test_a_running_node_starts_stops_and_resumes_following(missed, revision):
     world = World()
+    world.revision = revision
     (head,) = world.fleet()
     host = world.add("host", follow=())
     world.run(3)
@@ -92,6 +94,8 @@ def test_a_running_node_starts_stops_and_resumes_following(missed):
     world.run(3)
     assert not host.store
 
+    connections = set(host.swarm.peers)
     host.set_follow(world.publisher.stream)
     world.until(lambda: host.has(version), 2)
+    assert (set(host.swarm.peers) == connections) == (revision == 3)
     assert not world.offences
