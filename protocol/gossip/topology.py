@@ -82,8 +82,8 @@ class Topology:
             wanted |= _sparse_links(followers, me, self._publishers | heads)
             if not any(nodes[node].addresses for node in wanted & ids):
                 dialable = {node: record for node, record in followers.items() if record.addresses or node == me}
-                wanted.update(_ring(dialable, me, FAR_LINKS))
-        return wanted - {me}
+                wanted |= set(_ring(dialable, me, FAR_LINKS)) - {me}
+        return wanted
 
 
 def _followers(nodes: Mapping[bytes, NodeRecord], streams: Collection[str]) -> dict[str, list[bytes]]:
