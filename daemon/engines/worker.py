@@ -69,8 +69,8 @@ _UNPREPARED = "the workers have not prepared for relative deltas yet, which take
 class UpdateRefusedError(Exception):
     """The worker cannot carry out a command, for an expected reason."""
 
-    def __init__(self, message: str, kind: ErrorKind = ErrorKind.OTHER) -> None:
-        super().__init__(message)
+    def __init__(self, *args: object, kind: ErrorKind = ErrorKind.OTHER, **kwargs: object) -> None:
+        super().__init__(*args, **kwargs)
         self.kind = kind
 
 
@@ -245,7 +245,7 @@ class Worker(ABC):
             raise UpdateRefusedError("the engine is asleep")
         if not isinstance(command, Describe):  # a gateway would go on without a silent plugin
             if self.forbidden:
-                raise UpdateRefusedError(f"{FORBIDDEN}: {self.forbidden}", ErrorKind.UPDATES_FORBIDDEN)
+                raise UpdateRefusedError(f"{FORBIDDEN}: {self.forbidden}", kind=ErrorKind.UPDATES_FORBIDDEN)
             if self.refusal:
                 raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
         if not isinstance(command, Describe | Continue):
@@ -630,7 +630,7 @@ def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
 
 def _refuse(mismatches: Iterable[str | None]) -> None:
     if wrong := next(filter(None, mismatches), None):
-        raise UpdateRefusedError(f"tensor {wrong!r} {DIFFERS}", ErrorKind.FILES_DIFFER)
+        raise UpdateRefusedError(f"tensor {wrong!r} {DIFFERS}", kind=ErrorKind.FILES_DIFFER)
 
 
 def _fetch(command: Stage) -> Delta:

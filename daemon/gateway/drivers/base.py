@@ -70,6 +70,8 @@ class EngineRefusedError(EngineError):
         super().__init__(message)
         self.status = status
         self.unauthorized = status in {401, 403}
+        self.failed = status >= 500 and status != 501
+        """Whether the engine has failed at the call, which does not mean that it lacks it."""
 
 
 class EngineAnswerError(EngineError):
@@ -274,8 +276,8 @@ def checked_replies(results: object) -> list[Reply]:
         return replies
     if replies[rank].failure == ErrorKind.UPDATES_FORBIDDEN:
         raise UpdatesForbiddenError(replies[rank].error)
-    error = FilesDifferError if replies[rank].failure == ErrorKind.FILES_DIFFER else EngineAnswerError
-    raise error(f"rank {rank}: {replies[rank].error}")
+    kind = FilesDifferError if replies[rank].failure == ErrorKind.FILES_DIFFER else EngineAnswerError
+    raise kind(f"rank {rank}: {replies[rank].error}")
 
 
 class HttpEngine:
@@ -404,11 +406,11 @@ class HttpEngine:
         raise EngineRefusedError(f"{refused}; {self.key_hint}", refused.status)
 
     async def optional_table(self, method: str, path: str, body: object = None) -> dict[str, Any]:
-        """Like `table`, but return {} if this engine does not support the call."""
+        """Like `table`, but return {} if this engine does not support the call. /server_info may also fail."""
         try:
             return await self.table(method, path, body)
         except EngineRefusedError as error:
-            if error.unauthorized:
+            if error.unauthorized or (error.failed and not path.startswith("/server_info")):
                 raise
             return {}
 
@@ -533,7 +535,7 @@ class PluginEngine(HttpEngine, ABC):
             try:
                 workers = await self.call_plugin(Describe())
             except EngineRefusedError as error:  # SGLang rejects the unknown action
-                if error.unauthorized:
+                if error.unauthorized or error.failed:
                     raise
                 problem = NO_PLUGIN
             except EngineAnswerError as error:

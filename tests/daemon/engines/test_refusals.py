@@ -48,3 +48,12 @@ async def test_only_an_unexpected_error_is_logged_with_its_traceback(rig, caplog
     assert "ZeroDivisionError" in rank.handle(msgspec.json.encode(Reload(rig.files(1).path)).decode()).error
     assert caplog.messages == ["patchswarm: Reload failed"]
     assert caplog.records[0].exc_info[0] is ZeroDivisionError
+
+
+async def test_a_forbidden_update_has_its_kind_and_its_text(rig):  # noqa: F811
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions), versions)
+    rig.workers[1].forbidden = "it is wrapped"
+    reply = rig.workers[1].handle(msgspec.json.encode(Reload(rig.files(1).path)).decode())
+    assert reply.error == "the engine cannot be updated as it was started: it is wrapped"
+    assert reply.error_kind == "updates_forbidden"

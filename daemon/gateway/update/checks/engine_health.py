@@ -108,7 +108,7 @@ class EngineHealth:
             except EngineHungError as error:
                 return f"{error.args[0]} (--stall-timeout)"
             except EngineRefusedError as error:
-                if error.status < 500 or error.status == 501:  # a server without that route
+                if not error.failed:  # a server without that route
                     return ""
                 now_s = time.monotonic()
                 if (is_suspect and now_s < sent_s + _PROMPT_S) or now_s >= began_s + stall_s:
