@@ -80,6 +80,7 @@ FAMILIES = {
 }
 ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() for name in names.split()}
 ARGUMENTS |= {"vllm-sessions": "", "sglang-sessions": ""}
+ARGUMENTS |= {"vllm-storing": "", "sglang-storing": "--enable-response-store"}
 ARGUMENTS |= {f"{kind}-{name}-check": "" for kind in FAMILIES for name in ("dense", "faulty")}
 ARGUMENTS |= {"vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
 ARGUMENTS |= {f"{kind}-moe-defaults": "" for kind in FAMILIES if device() == "cuda"}
@@ -96,7 +97,7 @@ KERNELS = ("requantizing", "caching")
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
-NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py"]
+NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py", "test_probes.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
@@ -218,6 +219,8 @@ def real_engine(tmp_path_factory):
                     environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
                 if setup.startswith("vllm") and "dp2" in setup:
                     environment |= VLLM_REPLICAS
+                if setup == "vllm-storing":
+                    environment["VLLM_ENABLE_RESPONSES_API_STORE"] = "1"
                 if setup.endswith("full-gpu"):
                     environment["FULL_GPU"] = "1"
                 if setup.endswith("watchdog"):
