@@ -127,7 +127,7 @@ class GatewayConfig:
     early: bool = False
     """The daemon is started after the gateway."""
     restart_percent: int = 25
-    """Share of the stream's supervised engines that may restart at a time."""
+    """Share of the stream's engines that may restart, or do a long reload, at a time."""
     stall_timeout_s: float = STALL_S
     """How long the engine may take for a call that loads nothing."""
     prefix_cache_age: int = 0
@@ -296,6 +296,9 @@ async def _leader(
 
     def status() -> Status:
         return Status.of(config.engine, config.engine_url, config.quiesce, gate, updater, config.staleness)
+
+    updater.turns.percent = config.restart_percent
+    updater.turns.is_unready = lambda: any(each.reasons for each in status().streams if not each.adapter)
 
     async def verify(request: web.Request) -> web.StreamResponse:
         checksums = request.query.get("checksums") == "true"

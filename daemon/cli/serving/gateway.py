@@ -93,8 +93,8 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     "--restart-percent",
     type=int,
     metavar="N",
-    help="Share of the engines that 'serve' restarts at a time for a new config or tokenizer, once the first has "
-    "succeeded; 100 takes no turns. Default: 25.",
+    help="Share of the engines that do a long reload at a time, or that 'serve' restarts for a new config or "
+    "tokenizer; 100 takes no turns. Default: 25.",
 )
 @click.option(
     "--load-timeout",
