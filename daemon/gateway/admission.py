@@ -98,7 +98,7 @@ class AdmissionGate:
         self.stopping = False
         self.admitted = 0
         self._inside: set[Admission] = set()
-        self._waiting: dict[asyncio.Task[object], tuple[str, Constraint]] = {}
+        self._waiting: dict[object, tuple[str, Constraint]] = {}
         self._labels: dict[tuple[str, int], str] = {}
         self._holds = 0
         self._changed, self._news = asyncio.Event(), asyncio.Event()
@@ -177,6 +177,15 @@ class AdmissionGate:
     def waiting(self, stream: str) -> list[Constraint]:
         """What requests wait for that the applied weights do not give."""
         return [constraint for name, constraint in self._waiting.values() if name == stream]
+
+    @contextmanager
+    def wanting(self, stream: str) -> Iterator[None]:
+        """Count the caller among those `waiting`, for any newer version."""
+        self._waiting[key := object()] = stream, Constraint()
+        try:
+            yield
+        finally:
+            del self._waiting[key]
 
     def changes(self) -> asyncio.Event:
         """Return an event that is set at the next change in what requests get."""

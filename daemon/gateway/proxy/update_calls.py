@@ -17,7 +17,6 @@ from aiohttp import web
 
 from ...client.errors import LocalError
 from ..admission import AdmissionGate
-from ..constraint import Constraint
 from ..drivers.limits import Limits
 from ..drivers.routes import PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
@@ -130,8 +129,7 @@ class UpdateCalls:
         # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
         latest = follower.head or (0, 0)
         applied, timeout_s = None, self._limits.load_s
-        with contextlib.suppress(TimeoutError), self._gate.queued(stream, Constraint()) as queue:
-            queue()  # so that no reload waits for its turn
+        with contextlib.suppress(TimeoutError), self._gate.wanting(stream):  # so that no reload waits for its turn
             async with asyncio.timeout(timeout_s):
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
