@@ -68,8 +68,8 @@ class EngineMonitor:
                 try:
                     await engine.ping()
                 except EngineError as error:  # a refusal is an answer too
-                    if isinstance(error, EngineGoneError) and not self._state.unavailable:
-                        self.mistrust(str(error))
+                    if isinstance(error, EngineGoneError):  # even in an update, whose resume a new process confirms
+                        gate.dispatch(Polled(reached_s, str(error)))
 
     def mistrust(self, why: str) -> None:
         """Refuse requests until the engine has been checked again, after a wrong label or a broken connection."""
