@@ -11,8 +11,8 @@ import msgspec
 
 from ..config.units import format_duration, format_size
 from ..engines.plugin_protocol import LayoutInfo
-from ..gateway.status import MoveInfo
 from ..gateway.update.checks.verification import VerificationInfo
+from ..gateway.update.switch import MoveInfo
 from .comparison import Comparison
 
 Row = tuple[str, str]

@@ -291,7 +291,7 @@ ALIASES: Final = {
     "daemon.local.gateway.follower": _to("daemon.gateway.update.follower"),
     "daemon.local.gateway.gate": _to("daemon.gateway.admission", Gate="AdmissionGate"),
     "daemon.local.gateway.hold": _to("daemon.gateway.update.group_lease"),
-    "daemon.local.gateway.loose": _to("daemon.gateway.response_stamp"),
+    "daemon.local.gateway.loose": _to("daemon.gateway.response_stamp", "daemon.compat.gateway"),
     "daemon.local.gateway.mover": _to(
         "daemon.gateway.update.updater",
         "daemon.gateway.core.state",
@@ -587,6 +587,7 @@ ALIASES: Final = {
     "daemon.gateway.proxy": _to("daemon.gateway.proxy.proxy", "daemon.compat.gateway"),
     "daemon.gateway.request": _to("daemon.gateway.proxy.request"),
     "daemon.gateway.request_body": _to("daemon.gateway.proxy.request_body"),
+    "daemon.gateway.response_stamp": _to("daemon.compat.gateway"),
     "daemon.gateway.state_machine": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.gateway.update_calls": _to("daemon.gateway.proxy.update_calls"),
     "daemon.gateway.updater": _to(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -14,12 +14,24 @@ from ..gateway.core.events import Cached, Confirmed, Diagnosed, Followed
 from ..gateway.core.state import Fault
 from ..gateway.core.transitions import Event, State, after
 from ..gateway.drivers.routes import GENERATION
+from ..gateway.response_stamp import _split
 from ..gateway.update.follower import Follower
 from ..gateway.update.updater import Updater
 from ..gateway.version_policy import Applied
 
 VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
 """The generation routes that all engines share."""
+
+
+def cut(data: bytes) -> Iterator[tuple[str, bytes]]:
+    """Name and value, as it stands, of each member of an object; of a list's elements with no name.
+
+    Raises ValueError for what Python's reader does not read, and for any other value than an object or a list.
+    """
+    try:
+        return ((name, bytes(value)) for name, value in _split(data.lstrip()))
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
 
 
 class _BlockedRoutes:

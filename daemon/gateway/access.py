@@ -94,7 +94,7 @@ class Access:
         @web.middleware
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
             is_probe = request.path == "/health" and request.method in {"GET", "HEAD"}
-            if self.token and not is_probe and not _has_token(request, self.token):
+            if self.token and not is_probe and not has_token(request, self.token):
                 refusal = UnauthorizedError("send the gateway's token as 'Authorization: Bearer TOKEN'")
                 return web.json_response(refusal.body, status=401, headers={"WWW-Authenticate": "Bearer"})
             try:
@@ -124,7 +124,7 @@ def attempts(request: web.Request) -> int:
     return max(int(text), 1) if text.isdecimal() and len(text) < 4 else 1
 
 
-def _has_token(request: web.Request, token: str) -> bool:
+def has_token(request: web.Request, token: str) -> bool:
     """X-Api-Key is what Anthropic clients send. It also leaves Authorization free for an engine's own key."""
     scheme, _, bearer = request.headers.get("Authorization", "").partition(" ")
     given = (bearer.strip() if scheme.lower() == "bearer" else "", request.headers.get("X-Api-Key", ""))

@@ -14,6 +14,7 @@ from ...protocol.wire.reports import gateway_id
 from ..client.aio_client import AsyncClient
 from ..client.errors import InvalidRequestError, LocalError, NotRunningError
 from ..client.fleet import Registration, ServedVersion
+from ..runtime.threads import within
 from .admission import AdmissionGate
 from .status import Status
 
@@ -99,9 +100,7 @@ async def keep_registered(
                 if failure != error.slug:
                     _log.warning("cannot report this gateway to the fleet", reason=str(error))
                 failure = error.slug
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RENEW_S):
-                    await changed.wait()
+            await within(RENEW_S, changed.wait())
     finally:
         with contextlib.suppress(LocalError, TimeoutError):  # the registration then expires
             async with asyncio.timeout(RENEW_S):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -48,17 +48,6 @@ Judge = Callable[[str | None], Mark]
 def members(data: bytes | msgspec.Raw) -> Members | None:
     """The members of a JSON object, each value as it stands; None for any other JSON. Raises msgspec.DecodeError."""
     return dict(_split(data)) if _starts(data, b"{") else None
-
-
-def cut(data: bytes) -> Iterator[tuple[str, bytes]]:
-    """Name and value, as it stands, of each member of an object; of a list's elements with no name.
-
-    Raises ValueError for what Python's reader does not read, and for any other value than an object or a list.
-    """
-    try:
-        return ((name, bytes(value)) for name, value in _split(data.lstrip()))
-    except msgspec.DecodeError as error:
-        raise ValueError(str(error)) from None
 
 
 class _Name:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hmac
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 import structlog
@@ -23,7 +22,8 @@ from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from ..net.delivery import serve_http
-from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access
+from ..runtime.threads import within
+from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate
 from .core.state import RUNNING
 from .drivers.base import Engine, EngineError
@@ -47,6 +47,7 @@ from .proxy.guard import EngineKey, addressed_to, guard
 from .proxy.partial_results import PartialResults
 from .proxy.pause_state import PauseFile
 from .proxy.proxy import Proxy
+from .proxy.request_body import read_call
 from .proxy.router_stop import router_stop
 from .proxy.trainer_numbers import TrainerNumbers
 from .proxy.update_calls import UpdateCalls
@@ -63,8 +64,6 @@ from .version_policy import Staleness
 _log: Final = structlog.get_logger(__name__)
 
 EngineKind = Literal["sglang", "vllm", "openai", "none"]
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
@@ -219,14 +218,12 @@ async def serve_gateway(
             _log.info("gateway stopping", requests=gate.active, grace_s=config.grace_s)
             gate.stop()
             registered.cancel()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(delivered(), config.grace_s)
+            await within(config.grace_s, delivered())
             if running := gate.running:
                 _log.warning("aborting requests", requests=len(running))
             gate.preempt(running, GatewayStoppingError(_STOPPED))
             limit_s = _ANSWER_S if any(each.preempted for each in running) else _ABORT_S
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(delivered(), limit_s if running or gate.updates else 0)
+            await within(limit_s if running or gate.updates else 0, delivered())
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
@@ -238,8 +235,7 @@ async def _end_requests(gate: AdmissionGate) -> None:
     if gate.active:
         _log.warning("aborting requests", requests=gate.active)
     gate.cut_all(GatewayStoppingError(_STOPPED))
-    with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(gate.until_empty(), _HURRY_S)
+    await within(_HURRY_S, gate.until_empty())
 
 
 async def _leader(
@@ -341,21 +337,11 @@ async def _leader(
 
 
 def _engine(config: GatewayConfig) -> Engine:
-    match config.engine:
-        case "sglang" | "vllm":
-            return (SglangEngine if config.engine == "sglang" else VllmEngine)(
-                config.engine_url,
-                load_timeout_s=config.load_timeout_s,
-                keys=config.engine_keys,
-                model=bool(config.stream),
-            )
-        case _:
-            return OpenAiEngine(
-                config.engine_url,
-                load_timeout_s=config.load_timeout_s,
-                keys=config.engine_keys,
-                reload_path=config.reload_path,
-            )
+    url, limit_s, keys = config.engine_url, config.load_timeout_s, config.engine_keys
+    if config.engine == "openai":
+        return OpenAiEngine(url, load_timeout_s=limit_s, keys=keys, reload_path=config.reload_path)
+    kind = SglangEngine if config.engine == "sglang" else VllmEngine
+    return kind(url, load_timeout_s=limit_s, keys=keys, model=bool(config.stream))
 
 
 class _Stop(Exception):  # noqa: N818 -- it ends tasks, nothing has failed
@@ -381,7 +367,7 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
         return Status.member(book.count, stopping=gate.stopping)
 
     async def take(request: web.Request) -> web.StreamResponse:
-        ask = await _read(request, Hold)
+        ask = await read_call(request, Hold)
         if gate.stopping:
             raise GatewayStoppingError("this host's gateway is stopping")
         try:
@@ -390,7 +376,7 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
             raise WeightVersionNotReadyError(str(error), target=ask.version, applied=None) from None
 
     async def renew(request: web.Request) -> web.StreamResponse:
-        renewal = await _read(request, Renewal)
+        renewal = await read_call(request, Renewal)
         held = book.renew(request.match_info["hold"], renewal.ttl_s)
         return _json(held) if held else web.json_response({"error": {"message": "no such hold"}}, status=404)
 
@@ -407,12 +393,19 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
 
     async def slots(request: web.Request) -> web.StreamResponse:
         try:
-            return web.json_response(msgspec.to_builtins(await book.doubts(await _read(request, SlotQuery))))
+            return web.json_response(msgspec.to_builtins(await book.doubts(await read_call(request, SlotQuery))))
         except LocalError as error:
             raise EngineUnavailableError(str(error)) from None
 
+    def guarded(handler: Handler) -> Handler:
+        async def check(request: web.Request) -> web.StreamResponse:
+            if not has_token(request, config.token):
+                raise UnauthorizedError("send the group's token as 'Authorization: Bearer …'")
+            return await handler(request)
+
+        return check
+
     app = _app(config)
-    guarded = _guard(config.token)
     app.router.add_post(SLOTS_PATH, guarded(slots))
     app.router.add_post(PATH, guarded(take))
     app.router.add_put(PATH + "/{hold}", guarded(renew))
@@ -420,29 +413,6 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
     app.router.add_delete(PATH + "/{hold}", guarded(release))
     _add_status(app, status)
     return _Role(app, status, book.until_empty)
-
-
-def _guard(token: str) -> Callable[[Handler], Handler]:
-    """Let in only those who bring `token`."""
-    expected = f"Bearer {token}".encode()
-
-    def guard(handler: Handler) -> Handler:
-        async def guarded(request: web.Request) -> web.StreamResponse:
-            given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-            if not hmac.compare_digest(given, expected):
-                raise UnauthorizedError("send the group's token as 'Authorization: Bearer …'")
-            return await handler(request)
-
-        return guarded
-
-    return guard
-
-
-async def _read(request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(await request.read(), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequestError(f"body: {error}") from None
 
 
 # -- answering ------------------------------------------------------------------------------------------------
@@ -460,7 +430,8 @@ def _app(config: GatewayConfig, right: ControlRight | None = None) -> web.Applic
 async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         return await handler(request)
-    except GatewayError as error:
+    except (GatewayError, EngineError) as caught:
+        error = caught if isinstance(caught, GatewayError) else EngineUnavailableError(str(caught))
         body = msgspec.json.encode(error.body)
         return web.Response(status=error.status, body=body, content_type="application/json", headers=error.headers)
     except ConnectionError:

@@ -8,7 +8,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
@@ -153,6 +153,20 @@ async def cancellable(work: Awaitable[T]) -> T:
     """
     task = asyncio.ensure_future(work)
     return await finish(task, task.cancel)
+
+
+async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Await coroutines together; the first failure ends the others and is raised as it is."""
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for work in works:
+                tasks.create_task(work)
+
+    try:
+        await cancellable(run())
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from None
 
 
 async def owned(work: Callable[[], T], give_back: Callable[[T], None]) -> T:

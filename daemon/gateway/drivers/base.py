@@ -7,10 +7,8 @@ import contextlib
 import hashlib
 import re
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
 import aiohttp
@@ -86,12 +84,6 @@ class UpdatesForbiddenError(EngineAnswerError):
     """The engine takes no update, and would take none after a restart with the same options."""
 
 
-class EngineAsleepError(EngineError):
-    """Somebody other than the gateway has paused the engine or released its memory."""
-
-    remedy = "wake it up or resume it"
-
-
 @dataclass(frozen=True, slots=True)
 class Condition:
     """Whether an engine can work, and what its workers report."""
@@ -128,6 +120,11 @@ class Running:
     label: str | None
     path: str | None
 
+    def require(self, engine: str, load: Load) -> None:
+        """Raise EngineAnswerError unless the label is that of a load."""
+        if self.label != str(version := load.applied.version):
+            raise EngineAnswerError(f"{engine} reports version {self.label!r} after loading version {version}")
+
 
 @dataclass(frozen=True, slots=True)
 class Selection:
@@ -138,7 +135,7 @@ class Selection:
 
 
 class Engine(Protocol):
-    """One running engine. Every method raises EngineError."""
+    """One running engine. Every method raises EngineError. The defaults suit a server that lacks a feature."""
 
     name: str
     routes: Routes
@@ -146,9 +143,9 @@ class Engine(Protocol):
     """Whether the engine can load new weights."""
     pauses: bool
     """Whether requests can stay in the engine during an update."""
-    renamed: tuple[str, str] | None
+    renamed: tuple[str, str] | None = None
     """The original and the current served model name, if a reload has changed it."""
-    ranks: int
+    ranks: int = 1
     """How many data-parallel ranks a request can choose from."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
@@ -159,6 +156,7 @@ class Engine(Protocol):
 
     async def abort_ids(self, ids: Collection[str]) -> None:
         """Abort the requests that have these IDs in the engine."""
+        del ids
 
     async def abort_all(self) -> None:
         """End every running request. Each gets the tokens that it has so far."""
@@ -168,9 +166,11 @@ class Engine(Protocol):
 
     async def reloads_with_cache(self) -> bool:
         """Return whether the engine has room to reload weights while it keeps its KV cache."""
+        return True
 
     async def drop_embeddings(self) -> None:
         """Empty a paused engine's cache of media embeddings, which no running request may be using."""
+        return
 
     async def load(self, load: Load, *, full: bool) -> None:
         """Load a whole version. `full` also aborts running requests and clears caches."""
@@ -189,27 +189,37 @@ class Engine(Protocol):
 
     async def condition(self) -> Condition:
         """Return whether the engine is awake. Raises EngineError for a set-up that no gateway can update."""
+        return Condition()
 
     async def base_model(self) -> str:
         """Return the folder or repository that the engine started with, or "" if unknown."""
+        return ""
 
     async def probe_plugin(self) -> str:
         """Warm up the plugin and return "", or return why it cannot be used."""
+        return NO_PLUGIN
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
+        del command
+        raise EngineAnswerError(NO_PLUGIN)
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
         """Return why reloading these tensors without the plugin would corrupt the model, or ""."""
+        del tensors
+        return ""
 
     def adapter_problem(self, tensors: Collection[str]) -> str:
         """Return why the engine would skip some of an adapter's tensors, or ""."""
+        del tensors
+        return ""
 
     async def adapter_path(self, name: str) -> str | None:
         """Return the folder that an adapter was loaded from, or None if the engine does not have it."""
 
     async def abort(self, request: Members) -> None:
-        """Abort the request with this body, whose connection is already closed."""
+        """Abort the request with this body, whose connection is already closed. For vLLM, that is enough."""
+        del request
 
     async def call(self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S) -> Any:
         """Send one request with the gateway's key, and return its JSON or text."""
@@ -219,27 +229,38 @@ class Engine(Protocol):
 
     def bypasses_cache_key(self, request: Members) -> bool:
         """Return whether a request fills a cache that the key from `prepare` does not separate."""
+        del request
+        return False
 
     def has_media(self, request: Members) -> bool:
         """Return whether a request has an image, a video or audio."""
+        if any(bytes(request.get(name, b"null")) != b"null" for name in _MEDIA_FIELDS):
+            return True
+        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
 
     def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
         """Return the data-parallel rank that the client asks for: None for none, and -1 for what is no rank."""
+        del request
+        return rank_in(headers.get(RANK_HEADER))
 
     def select_rank(self, path: str, rank: int) -> Selection:
         """Return what to set so that this route uses a data-parallel rank."""
+        del path
+        return Selection(headers={RANK_HEADER: str(rank)})
 
     def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
+        del path, headers
+        return {str(member(request, "model") or "")}
 
     def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
         """Return what to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
+        del request, path, adapter
+        return Selection()
 
     async def __aenter__(self) -> Self: ...
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
+    async def __aexit__(self, *_: object) -> None: ...
 
 
 def cache_key(weights: list[Applied], own: str | None) -> str:
@@ -280,7 +301,7 @@ def checked_replies(results: object) -> list[Reply]:
     raise kind(f"rank {rank}: {replies[rank].error}")
 
 
-class HttpEngine:
+class HttpEngine(Engine):
     """Base class of the drivers: an HTTP client with timeouts that raises EngineError.
 
     `keys` are bearer tokens for the gateway's own calls. They are tried in turn, because SGLang accepts only its
@@ -288,8 +309,6 @@ class HttpEngine:
     """
 
     name = "engine"
-    renamed: tuple[str, str] | None = None
-    ranks = 1
     key_hint = "pass the engine's key with --engine-key-file or $PATCHSWARM_ENGINE_KEY"
 
     def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
@@ -301,69 +320,12 @@ class HttpEngine:
         self._has_plugin: bool | None = None
         """None until the engine has been probed, and after a failed connection: it may have restarted."""
 
-    async def condition(self) -> Condition:
-        """Return an awake engine without the plugin, by default."""
-        return Condition()
-
-    async def reload_problem(self, tensors: Collection[str]) -> str:
-        """Return "": by default, a reload is correct."""
-        del tensors
-        return ""
-
-    def adapter_problem(self, tensors: Collection[str]) -> str:
-        """Return "": by default, the engine uses all of an adapter or refuses it."""
-        del tensors
-        return ""
-
-    async def reloads_with_cache(self) -> bool:
-        """Return True: by default, a reload needs none of the cache's memory."""
-        return True
-
-    async def drop_embeddings(self) -> None:
-        """Do nothing: by default, `bypasses_cache_key` has such a cache flushed."""
-
-    async def abort_ids(self, ids: Collection[str]) -> None:
-        """Do nothing: by default, an engine has no route for this."""
-
-    def has_media(self, request: Members) -> bool:
-        """Look in the native routes' fields, and in the parts of messages."""
-        if any(bytes(request.get(name, b"null")) != b"null" for name in _MEDIA_FIELDS):
-            return True
-        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
-
-    def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
-        """Read the header that vLLM and SGLang share."""
-        del request
-        return rank_in(headers.get(RANK_HEADER))
-
-    def select_rank(self, path: str, rank: int) -> Selection:
-        """Set that header."""
-        del path
-        return Selection(headers={RANK_HEADER: str(rank)})
-
-    def bypasses_cache_key(self, request: Members) -> bool:
-        """Return False: by default, an update clears the caches that have no key."""
-        del request
-        return False
-
-    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
-        """Return the request's `model`."""
-        del path, headers
-        return {str(member(request, "model") or "")}
-
-    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
-        """Set nothing: by default, the engine reads the name where `adapters` found it."""
-        del request, path, adapter
-        return Selection()
-
     async def __aenter__(self) -> Self:
         # Each command has its own connection: one that the engine closed meanwhile is no failed load.
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         assert self._session is not None
         await self._session.close()
 
@@ -463,7 +425,7 @@ class HttpEngine:
         return None
 
 
-class PluginEngine(HttpEngine, ABC):
+class PluginEngine(HttpEngine):
     """Base class of the drivers whose engines may have the plugin."""
 
     spinners = 0
@@ -503,10 +465,6 @@ class PluginEngine(HttpEngine, ABC):
     async def _settings(self) -> Mapping[str, Any]:
         """Return the start-up settings that the engine reveals."""
         return {}
-
-    @abstractmethod
-    async def call_plugin(self, command: Command) -> list[Reply]:
-        """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
 
     async def _plugin_problem(self) -> str:
         """Return why no command may be sent, or ""."""

@@ -67,11 +67,6 @@ class Limits:
         self.longest_s = 0.0
         self._calls: list[_Call] = []
 
-    @staticmethod
-    def of(load: float | Limits) -> Limits:
-        """Accept a fixed number of seconds in place of an engine's limits."""
-        return load if isinstance(load, Limits) else Limits(load)
-
     @property
     def load_s(self) -> float:
         """The limit of a load: the configured one, or more for an engine that has proved to be slow."""

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import contextlib
 
-from ...engines.plugin_protocol import Command, Reply
 from ..response_stamp import Members
 from ..version_policy import Applied
-from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedError, HttpEngine, Load, Running
+from .base import PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedError, HttpEngine, Load, Running
 from .limits import Work
 from .routes import GENERATION, Routes
 
@@ -57,10 +56,7 @@ class OpenAiEngine(HttpEngine):
 
     async def confirm(self, load: Load) -> None:
         """The answer to the load must have named the version."""
-        if self._label != str(load.applied.version):
-            raise EngineAnswerError(
-                f"the engine reports version {self._label!r} after loading version {load.applied.version}"
-            )
+        Running(self._label, None).require("the engine", load)
 
     async def running(self) -> Running:
         """Return the version that the server last confirmed, unless it has been unreachable since."""
@@ -78,22 +74,6 @@ class OpenAiEngine(HttpEngine):
     async def set_version(self, version: int) -> None:
         """Remember the version, since the server has no route for it."""
         self._label = str(version)
-
-    async def base_model(self) -> str:
-        """Return "": the API does not expose it."""
-        return ""
-
-    async def probe_plugin(self) -> str:
-        """Report that there is no plugin for this kind of server."""
-        return NO_PLUGIN
-
-    async def call_plugin(self, command: Command) -> list[Reply]:
-        """Raise EngineAnswerError."""
-        del command
-        raise EngineAnswerError(NO_PLUGIN)
-
-    async def abort(self, request: Members) -> None:
-        """Closing the connection is all that can be done."""
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Nothing is added that an unknown server might refuse."""

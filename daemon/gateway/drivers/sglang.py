@@ -158,10 +158,7 @@ class SglangEngine(PluginEngine):
         if load.adapter:
             return  # the answer to the load itself named the path
         running = await self.running()
-        if running.label != str(load.applied.version):
-            raise EngineAnswerError(
-                f"sglang reports version {running.label!r} after loading version {load.applied.version}"
-            )
+        running.require(self.name, load)
         if running.path is not None and running.path != load.path:
             raise EngineAnswerError(f"sglang reports weights from {running.path}, not from {load.path}")
 

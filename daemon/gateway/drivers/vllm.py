@@ -113,9 +113,7 @@ class VllmEngine(PluginEngine):
             if path != load.path:
                 raise EngineAnswerError(f"vllm has adapter {load.adapter} from {path}, not from {load.path}")
             return
-        label = (await self.running()).label
-        if label != str(load.applied.version):
-            raise EngineAnswerError(f"vllm reports version {label!r} after loading {load.applied.version}")
+        (await self.running()).require(self.name, load)
 
     async def running(self) -> Running:
         """GET /weight_info. It waits for the current forward pass."""
@@ -131,9 +129,6 @@ class VllmEngine(PluginEngine):
             with contextlib.suppress(EngineRefusedError):
                 asleep = _ASLEEP.search(str(await self.call("GET", "/metrics"))) is not None
         return Condition(paused, asleep, condition.workers)
-
-    async def abort(self, request: Members) -> None:
-        """Closing the connection is how vLLM is told."""
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Add the weights to `cache_salt`."""

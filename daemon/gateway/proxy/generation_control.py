@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 import structlog
@@ -20,6 +21,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from ....protocol.errors import ProtocolError
 from ....protocol.wire.control import PauseMode, PauseState, peek_pause
+from ...runtime.threads import within
 from ..admission import AdmissionGate
 from ..core.events import Held
 from ..core.state import RUNNING, Pause
@@ -32,15 +34,13 @@ from .control_right import ControlRight
 from .partial_results import PartialResults, batch_size
 from .pause_state import NO_RECORD, PAUSE_CALL_HEADER, PAUSE_HEADER, PauseFile, left_s, now_ms
 from .proxy import Proxy
-from .request_body import find_constraint
+from .request_body import find_constraint, read_call
 
 _log: Final = structlog.get_logger(__name__)
 
 _ABORT_S: Final = 30.0
 """Requests that the engine has not ended after this long are cut."""
 _REPEAT_S: Final = 0.5
-
-T = TypeVar("T")
 
 
 class RequestAbortedError(GatewayError):
@@ -165,7 +165,7 @@ class GenerationControl:
                 routes |= dict.fromkeys(("/abort_requests", "/inference/v1/abort_requests"), self._abort_vllm)
             router.add_get("/is_paused", self._is_paused)
         for path, handler in routes.items():
-            router.add_post(path, _reporting(handler))
+            router.add_post(path, handler)
 
     # -- requests that wait -----------------------------------------------------------------------------------
 
@@ -199,7 +199,7 @@ class GenerationControl:
     # -- aborting ---------------------------------------------------------------------------------------------
 
     async def _abort(self, request: web.Request) -> web.Response:
-        call = await _body(request, _Abort)
+        call = await read_call(request, _Abort)
         if call.abort_all:
             await self._abort_all()
         elif rid := call.rid:
@@ -209,7 +209,7 @@ class GenerationControl:
         return _ok("aborted")
 
     async def _abort_vllm(self, request: web.Request) -> web.Response:
-        call = await _body(request, _VllmAbort)
+        call = await read_call(request, _VllmAbort)
         if names := call.request_ids:
             self._dismiss(_aborted(), names.__contains__)
             await self._engine.abort_ids(names)
@@ -232,10 +232,8 @@ class GenerationControl:
             await self._pauses.for_trainer(RUNNING)  # a paused engine ends nothing
         deadline_s = time.monotonic() + (_ABORT_S if self._engine.pauses else 0)
         while self._gate.active and time.monotonic() < deadline_s:
-            try:
-                async with asyncio.timeout(_REPEAT_S):
-                    await self._gate.until_empty()
-            except TimeoutError:
+            await within(_REPEAT_S, self._gate.until_empty())
+            if self._gate.active:
                 await self._engine.abort_all()
         self._gate.cut_all(_aborted())
 
@@ -326,9 +324,7 @@ class GenerationControl:
         """Finish what a call or a record has begun, and end the pause of a trainer that has gone, until cancelled."""
         while True:
             wait_s = _REPEAT_S if self._calls else self._expires_s - time.monotonic()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s if self._mode else None):
-                    await self._unsettled.wait()
+            await within(wait_s if self._mode else math.inf, self._unsettled.wait())
             if self._mode and not self._calls and time.monotonic() >= self._expires_s:
                 _log.warning("pause expired without a call to resume", timeout_s=self._timeout_s)
                 self._enter("", self._timeout_s)
@@ -404,32 +400,15 @@ class GenerationControl:
         return bool(state and state.floor and applied and applied.order < state.floor)
 
 
-def _reporting(handler: Handler) -> Handler:
-    async def reporting(request: web.Request) -> web.StreamResponse:
-        try:
-            return await handler(request)
-        except EngineError as error:
-            raise EngineUnavailableError(str(error)) from None
-
-    return reporting
-
-
 async def pause_mode(request: web.Request) -> PauseMode:
     """Return SGLang's name for the mode, or "wait". Raises InvalidRequestError."""
     if request.path == "/pause_generation":
-        return (await _body(request, _Pause)).mode
+        return (await read_call(request, _Pause)).mode
     try:
         call = msgspec.convert(dict(request.query), _VllmPause, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(f"{request.path}: {error}") from None
     return call.mode if call.mode != "keep" else "retract" if call.clear_cache else "in_place"
-
-
-async def _body(request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(await request.read() or b"{}", type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidRequestError(f"{request.path}: {error}") from None
 
 
 def _ok(message: str, **fields: object) -> web.Response:

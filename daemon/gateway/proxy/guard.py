@@ -76,15 +76,15 @@ def need_of(request: web.Request, routes: Routes) -> Need:
 class EngineKey:
     """Checks a caller's credentials. `keys` are the gateway's own, and `accepts` asks the engine.
 
-    An update call waits up to `load_timeout_s` for an engine that is starting, as it does for its weights.
+    An update call waits up to the load limit for an engine that is starting, as it does for its weights.
     """
 
     def __init__(
-        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], load_timeout_s: float | Limits
+        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], limits: Limits
     ) -> None:
         self._keys = [f"Bearer {key}".encode() for key in keys]
         self._accepts = accepts
-        self._limits = Limits.of(load_timeout_s)
+        self._limits = limits
         self._accepted: set[bytes] = set()
         self._asking = asyncio.Lock()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -19,6 +19,16 @@ _NESTING: Final = ("sampling_params", "parameters", "options", "extra_body")
 _IN_OTHER_FORMAT: Final = re.compile(rb'weight_version(?:(?<="weight_version)["\[]|(?<![^&]weight_version)[=%\[])')
 """It begins with a literal, because a search for anything else takes seconds in a large upload."""
 _FORM_MODEL: Final = re.compile(rb'; name="?model"?\r\n(?:[^\r]+\r\n){0,4}\r\n([^\r]*)')
+
+T = TypeVar("T")
+
+
+async def read_call(request: web.Request, kind: type[T]) -> T:
+    """Decode the body of a call that the gateway answers itself. Raises InvalidRequestError."""
+    try:
+        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidRequestError(f"{request.path}: {error}") from None
 
 
 def is_upload(request: web.Request) -> bool:

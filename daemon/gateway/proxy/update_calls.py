@@ -23,6 +23,7 @@ from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError,
 from ..update.follower import Follower
 from ..version_policy import Applied, Order
 from .generation_control import GenerationControl
+from .request_body import read_call
 from .trainer_numbers import PRIME, SLIME, step_of, trainer_number
 
 PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
@@ -72,7 +73,7 @@ class UpdateCalls:
         self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
-        self._limits = Limits.of(timeout_s)
+        self._limits = timeout_s if isinstance(timeout_s, Limits) else Limits(timeout_s)
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
@@ -95,10 +96,7 @@ class UpdateCalls:
         return web.json_response({"weight_version": str(trainer_number(applied.label, applied.version))})
 
     async def _update(self, request: web.Request) -> web.Response:
-        try:
-            call = msgspec.json.decode(await request.read(), type=_Call)
-        except msgspec.DecodeError as error:
-            raise InvalidRequestError(f"{request.path}: {error}") from None
+        call = await read_call(request, _Call)
         if not call.label:
             raise InvalidRequestError(
                 f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"

@@ -20,10 +20,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Annotated, Any, Final, Self, TypeVar
 
 import aiohttp
@@ -33,7 +32,7 @@ from ...client.aio_client import AsyncClient, AsyncLease
 from ...client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
 from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
-from ...runtime.threads import cancellable
+from ...runtime.threads import together
 from ..errors import GroupNotReadyError, GroupRefusedError
 from ..version_policy import Applied
 from .links import Links
@@ -148,9 +147,7 @@ class _Leases:
         try:
             await lease.__aexit__(None, None, None)
         except DAEMON_DOWN:
-            task = asyncio.create_task(self._release_late(lease))
-            self._late.add(task)
-            task.add_done_callback(self._late.discard)
+            _spawn(self._late, self._release_late(lease))
             if not (lease.proven or self._on_voided):
                 raise
 
@@ -218,10 +215,10 @@ class Group:
                     raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
 
             if version.on_demand or restore:  # all hosts rebuild at the same time
-                await _all([take_here(), *(remote.take(restore=bool(restore)) for remote in remotes)])
+                await together([take_here(), *(remote.take(restore=bool(restore)) for remote in remotes)])
             else:
                 await take_here()
-                await _all(remote.take() for remote in remotes)
+                await together(remote.take() for remote in remotes)
             if self._links:
                 self._links.put_version(version.manifest, leases[0].path)
             for remote in remotes:
@@ -240,7 +237,7 @@ class Group:
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
         query = SlotQuery(version.stream, repair=True)
-        await _all([self._repair_here(version), *(self._ask(member, query, REPAIR_S) for member in self._members)])
+        await together([self._repair_here(version), *(self._ask(member, query, REPAIR_S) for member in self._members)])
 
     async def doubts(self, stream: str) -> dict[str, list[Doubt]]:
         """Return the doubts about a stream on each other host that answers now."""
@@ -250,7 +247,7 @@ class Group:
             with contextlib.suppress(GroupNotReadyError):  # its doubts are kept, and it is asked again
                 found[member.name] = await self._ask(member, SlotQuery(stream), ANSWER_S)
 
-        await _all(map(ask, self._members))
+        await together(map(ask, self._members))
         return found
 
     @property
@@ -271,20 +268,6 @@ class Group:
     def _open_session(self) -> aiohttp.ClientSession:
         assert self._session is not None, "enter the group's context first"
         return self._session
-
-
-async def _all(works: Iterable[Coroutine[Any, Any, object]]) -> None:
-    """Await coroutines together; the first failure ends the others and is raised as it is."""
-
-    async def together() -> None:
-        async with asyncio.TaskGroup() as tasks:
-            for work in works:
-                tasks.create_task(work)
-
-    try:
-        await cancellable(together())
-    except BaseExceptionGroup as group:
-        raise group.exceptions[0] from None
 
 
 class RemoteHold:
@@ -333,9 +316,7 @@ class RemoteHold:
                 "give all hosts of a group the same storage.slot_dir"
             )
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         if self._tasks:
             self._tasks[0].cancel()  # the attachment lasts until the hold is released
         try:
@@ -413,6 +394,15 @@ async def _call(
         raise GroupNotReadyError(f"{what} sent an invalid response ({error})") from None
 
 
+@dataclass(slots=True)
+class _Kept:
+    held: Held
+    lease: AsyncLease
+    stack: contextlib.AsyncExitStack
+    timer: asyncio.TimerHandle
+    detached: bool = False
+
+
 class HoldBook:
     """The holds that this host keeps for the leader of its group. A hold that is not renewed in time ends."""
 
@@ -420,10 +410,7 @@ class HoldBook:
         self._client, self._links, self._restore = client, links, restore
         self._leases = _Leases(client)
         self._emptied = asyncio.Event()
-        self._detached: set[str] = set()
-        self._holds: dict[str, contextlib.AsyncExitStack] = {}
-        self._held: dict[str, Held] = {}
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._held: dict[str, _Kept] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def take(self, ask: Hold) -> Held:
@@ -438,9 +425,7 @@ class HoldBook:
                 )
             path = self._links.put_version(ask.manifest, lease.path) if self._links else lease.path
             held = Held(lease.info.lease, str(path), lease.info.manifest)
-            stack.callback(self._end_detached, held.hold, lease)
-            self._holds[held.hold], self._held[held.hold] = stack.pop_all(), held
-        self._until(held.hold, ask.ttl_s)
+            self._held[held.hold] = _Kept(held, lease, stack.pop_all(), self._expiry(held.hold, ask.ttl_s))
         return held
 
     async def doubts(self, query: SlotQuery) -> list[Doubt]:
@@ -451,29 +436,30 @@ class HoldBook:
 
     def renew(self, hold: str, ttl_s: float) -> Held | None:
         """Keep a hold longer; None when there is none (any more)."""
-        if hold in self._held:
-            self._until(hold, ttl_s)
-        return self._held.get(hold)
+        if kept := self._held.get(hold):
+            kept.timer.cancel()
+            kept.timer = self._expiry(hold, ttl_s)
+        return kept.held if kept else None
 
     async def attach(self, hold: str) -> None:
         """Wait until cancelled, and then let the hold expire soon. Returns at once if there is no such hold."""
         if self.renew(hold, TTL_S):
-            self._detached.discard(hold)
+            self._held[hold].detached = False
             try:
                 await asyncio.Event().wait()
             finally:
                 if self.renew(hold, DETACHED_S):
-                    self._detached.add(hold)
+                    self._held[hold].detached = True
 
     async def release(self, hold: str) -> Held | None:
         """End a hold; None when there is none (any more). Raises LocalError when it was lost on the way."""
-        held, stack = self._held.pop(hold, None), self._holds.pop(hold, None)
-        self._emptied.set()
-        if (timer := self._timers.pop(hold, None)) is not None:
-            timer.cancel()
-        if stack is not None:
-            await stack.aclose()
-        return held
+        if kept := self._held.pop(hold, None):
+            self._emptied.set()
+            kept.timer.cancel()
+            if kept.detached:
+                kept.lease.abandon()  # its leader has just gone, and the engine may still be reading
+            await kept.stack.aclose()
+        return kept.held if kept else None
 
     async def until_empty(self) -> None:
         """Wait until no hold is left."""
@@ -484,8 +470,7 @@ class HoldBook:
     async def close(self) -> None:
         """End all of them."""
         for hold in list(self._held):
-            with contextlib.suppress(LocalError):  # the daemon may have gone first
-                await self.release(hold)
+            await self._drop(hold)
         if self._tasks:
             await asyncio.wait(self._tasks)
         await self._leases.close()
@@ -495,21 +480,14 @@ class HoldBook:
         """Holds kept."""
         return len(self._held)
 
-    def _until(self, hold: str, ttl_s: float) -> None:
-        if (timer := self._timers.pop(hold, None)) is not None:
-            timer.cancel()
-        self._timers[hold] = asyncio.get_running_loop().call_later(ttl_s, self._expire, hold)
+    def _expiry(self, hold: str, ttl_s: float) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(ttl_s, lambda: _spawn(self._tasks, self._drop(hold)))
 
-    def _expire(self, hold: str) -> None:
-        task = asyncio.create_task(self._release_late(hold))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _release_late(self, hold: str) -> None:
-        with contextlib.suppress(LocalError):  # nobody waits for the answer
+    async def _drop(self, hold: str) -> None:
+        with contextlib.suppress(LocalError):  # nobody waits for the answer, and the daemon may have gone first
             await self.release(hold)
 
-    def _end_detached(self, hold: str, lease: AsyncLease) -> None:
-        if hold in self._detached:
-            self._detached.remove(hold)
-            lease.abandon()  # its leader has just gone, and the engine may still be reading
+
+def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:
+    tasks.add(task := asyncio.create_task(work))
+    task.add_done_callback(tasks.discard)

@@ -308,8 +308,7 @@ class Loader:
 
     async def _label(self, load: Load) -> None:
         await self._engine.set_version(load.applied.version)
-        if (label := (await self._engine.running()).label) != str(load.applied.version):
-            raise EngineAnswerError(f"the engine reports version {label!r} after the update to {load.applied.version}")
+        (await self._engine.running()).require("the engine", load)
 
     async def reload(self, load: Load, *, reset: bool) -> None:
         """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""

@@ -253,7 +253,8 @@ class VersionSwitch:
             try:
                 if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
                     plan = Plan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
-                    lease = lease or await holds.enter_async_context(self._group.holding(version))
+                    if lease is None:
+                        lease = await holds.enter_async_context(self._group.holding(version))
                     load = replace(load, path=self._group.path_of(lease), keep_cache=False)
                     await self._pauses.clear_caches()  # the reload may need their memory
                 if lease is not None:

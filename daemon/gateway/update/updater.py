@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import structlog
@@ -259,32 +259,26 @@ class Updater:
         return move or self.loader.files_reason
 
     async def _with_files(self, follower: Follower, version: VersionInfo, reason: str) -> MoveInfo:
+        """Update from a version's files. An outer lease awaits their rebuild, or keeps them for a late verification."""
         if version.path is None and not version.on_demand:
             follower.ahead = None  # its commit brings it up again
             raise PutOffError
-        began_s = time.monotonic()
-        async with self._rebuilt(follower, version, reason), self.verifier.after_update(follower, version):
-            move = await self.switch.to(follower, version, began_s, leased=True)
-        assert move is not None
-        return move
-
-    @contextlib.asynccontextmanager
-    async def _rebuilt(self, follower: Follower, version: VersionInfo, reason: str) -> AsyncIterator[None]:
-        """Wait until a host that rebuilds on demand has a version's files, and keep them for the update in the block.
-
-        The lease outlasts the calibration, so that no later rebuild takes the files away before it.
-        """
-        holds = contextlib.AsyncExitStack()
+        began_s, holds = time.monotonic(), contextlib.AsyncExitStack()
+        is_starved, reason = self.verifier.starved and not follower.target.adapter, reason if follower.on_demand else ""
         try:
-            if follower.on_demand:
-                self.gate.dispatch(FilesNeeded(version.stream, reason, waits=True))
+            if follower.on_demand or is_starved:
+                self.gate.dispatch(FilesNeeded(version.stream, reason, waits=follower.on_demand))
                 try:
-                    await holds.enter_async_context(self.context.group.holding(version))
+                    lease = await holds.enter_async_context(self.context.group.holding(version))
                 finally:
                     self.gate.dispatch(FilesNeeded(version.stream, reason))
-                with contextlib.suppress(LocalError):  # no commit tells the verifier that the files are there
+                with contextlib.suppress(LocalError):  # no commit tells the verifier that rebuilt files are there
                     await follower.look()
-            yield
+            move = await self.switch.to(follower, version, began_s, leased=True)
+            if is_starved:
+                await self.verifier.catch_up(follower, lease)
         finally:
-            with contextlib.suppress(LocalError, GroupNotReadyError):  # whatever was read had a lease of its own
+            with contextlib.suppress(LocalError, GroupNotReadyError):  # whatever was loaded had a lease of its own
                 await holds.aclose()
+        assert move is not None
+        return move

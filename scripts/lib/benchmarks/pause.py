@@ -27,7 +27,7 @@ from targets import Target, close
 from patchswarm.daemon.gateway.drivers.base import Load
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.server import GatewayConfig, RunningGateway, serve_gateway
-from patchswarm.daemon.gateway.status import MoveInfo
+from patchswarm.daemon.gateway.update.switch import MoveInfo
 from patchswarm.daemon.gateway.version_policy import Applied
 
 STREAM = "policy"

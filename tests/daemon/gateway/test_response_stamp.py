@@ -8,8 +8,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from patchswarm.daemon.compat.gateway import cut
 from patchswarm.daemon.gateway.errors import EngineGarbageError
-from patchswarm.daemon.gateway.response_stamp import MAX_EVENT_BYTES, Mark, StreamStamper, assemble, cut, members, stamp
+from patchswarm.daemon.gateway.response_stamp import MAX_EVENT_BYTES, Mark, StreamStamper, assemble, members, stamp
 
 MARKS = {"weight_version": "3", "weight_version_start": 3, "weight_version_end": 5}
 json_values = st.recursive(

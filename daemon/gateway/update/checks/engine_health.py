@@ -20,7 +20,7 @@ import secrets
 import time
 from typing import Any, Final
 
-from ....runtime.threads import first
+from ....runtime.threads import first, within
 from ...core.events import Diagnosed
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineHungError, EngineRefusedError
@@ -52,8 +52,7 @@ class EngineHealth:
             self.suspect()
             self._waiting += 1
             try:
-                with contextlib.suppress(TimeoutError):  # the token waits in a busy engine's queue
-                    await asyncio.wait_for(self._judged.wait(), _PROMPT_S)
+                await within(_PROMPT_S, self._judged.wait())  # the token waits in a busy engine's queue
             finally:
                 self._waiting -= 1
         return self._state.why(Fault.UNHEALTHY)
@@ -62,9 +61,7 @@ class EngineHealth:
         """Probe the engine until cancelled."""
         context = self._context
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(context.watch_s, context.limits.stall_s / _PROBES)):
-                    await self._suspicion.wait()
+            await within(max(context.watch_s, context.limits.stall_s / _PROBES), self._suspicion.wait())
             is_suspect = self._suspicion.is_set() or Fault.UNHEALTHY in self._state.faults
             if self._may_probe and (is_suspect or self._may_ask_health):
                 verdict = await first(self._probe(is_suspect=is_suspect), self._until_interrupted())

@@ -10,6 +10,7 @@ import contextlib
 import time
 from typing import Final
 
+from ....runtime.threads import within
 from ...core.events import Cached, Described, Lost, Mistrusted, Polled, Reported, Ticked
 from ...core.state import Fault
 from ...drivers.base import Condition, EngineError, EngineGoneError, EngineRefusedError, PluginEngine, Running
@@ -50,9 +51,7 @@ class EngineMonitor:
         while True:
             self._gate.poll_due.clear()
             await self.look()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._context.watch_s):
-                    await self._gate.poll_due.wait()
+            await within(self._context.watch_s, self._gate.poll_due.wait())
 
     async def _keep_pinging(self, engine: PluginEngine) -> None:
         """Reach the workers when the polls do not: without the plugin, and while the engine lock is held."""

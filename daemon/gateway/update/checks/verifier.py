@@ -12,9 +12,9 @@ that uses the sums takes only the lock.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -67,12 +67,11 @@ class Verifier:
                 continue
             try:
                 if self._uses_sums(follower):
-                    await self._sum_slices(follower)
+                    await self._slices(follower, None)
                     continue
                 self._check_plugin()
-                version = self._served(follower)
-                async with self._group.holding(version) as lease:
-                    await self._slices(follower, version, lease)
+                async with self._group.holding(self._served(follower)) as lease:
+                    await self._slices(follower, lease)
             except _FAILURES as error:
                 self.schedule.postpone(error.args[0])
                 await asyncio.sleep(0 if isinstance(error, _NotNowError) else LEASE_S)
@@ -82,24 +81,13 @@ class Verifier:
         """Whether the next update must leave time for some slices."""
         return self.schedule.starved and self._is_sliced()
 
-    @contextlib.asynccontextmanager
-    async def after_update(self, follower: Follower, version: VersionInfo) -> AsyncIterator[None]:
-        """Keep a version leased beyond the update in the block, and run some slices, if the pass is starved.
-
-        With fast steps, a single slot has moved on whenever the engine is free.
-        """
-        if follower.target.adapter or not self.starved:
-            yield
-            return
-        async with contextlib.AsyncExitStack() as held:
-            lease = await held.enter_async_context(self._group.holding(version))
-            yield
-            try:  # the update has succeeded, even if this lease is lost now
-                async with held.pop_all():
-                    if not self._uses_sums(follower):
-                        await self._slices(follower, version, lease)
-            except _FAILURES as error:
-                self.schedule.postpone(error.args[0])
+    async def catch_up(self, follower: Follower, lease: AsyncLease) -> None:
+        """Run some slices under an update's lease. With fast steps, a single slot has moved on by any other time."""
+        try:
+            if not self._uses_sums(follower):
+                await self._slices(follower, lease)
+        except _FAILURES as error:  # the update has succeeded all the same
+            self.schedule.postpone(error.args[0])
 
     async def verify(self, stream: str, *, checksums: bool = False) -> tuple[int, list[Reply]]:
         """Run a whole pass now, while updates wait. Return the version and each worker's result.
@@ -152,47 +140,35 @@ class Verifier:
             for rank in zip(*slices, strict=True)
         ]
 
-    async def _slices(self, follower: Follower, version: VersionInfo, lease: AsyncLease) -> None:
-        """Run slices under one lease."""
-        if not lease.proven:
-            raise _NotNowError(f"version {version.version} is not proven yet")
-        until_s = time.monotonic() + LEASE_S
+    async def _slices(self, follower: Follower, lease: AsyncLease | None) -> None:
+        """Run slices until the pass ends or gives way: briefly under a lease, or without one against the sums."""
+        if lease and not lease.proven:
+            raise _NotNowError(f"version {lease.version} is not proven yet")
+        until_s = time.monotonic() + (LEASE_S if lease else math.inf)
         while True:
             try:  # the update that has the lock may be waiting for this slot
-                async with asyncio.timeout(_LOCK_S):
+                async with asyncio.timeout(_LOCK_S if lease else None):
                     await self._lock.acquire()
             except TimeoutError:
                 raise _NotNowError("the engine is busy with an update") from None
             try:
-                if not self._serves(version):
-                    raise _NotNowError(f"the engine no longer serves version {version.version}")
-                if self.schedule.wait_s:
-                    return  # a pass on request has ended meanwhile
-                if not self.schedule.name or self._by_sums:
-                    self._begin(by_sums=False)
-                began_s = self._sliced_s = time.monotonic()
-                lease.check()
-                self._record(
-                    version.version, await self._loader.compare(self._group.path_of(lease), self.schedule.name)
-                )
+                applied, began_s = self._applied(follower), time.monotonic()
+                if lease and lease.info.manifest != applied.manifest:
+                    raise _NotNowError(f"the engine no longer serves version {lease.version}")
+                if self.schedule.wait_s or not (lease or self._uses_sums(follower)):
+                    return  # a pass on request has ended meanwhile, or an update has ruled out the sums
+                if not self.schedule.name or self._by_sums != (lease is None):
+                    self._begin(by_sums=lease is None)
+                if lease:
+                    self._sliced_s = began_s
+                    lease.check()
+                    replies = await self._loader.compare(self._group.path_of(lease), self.schedule.name)
+                else:
+                    replies = await self._compare_sums(follower, applied, self.schedule.name)
+                self._record(applied.version, replies)
             finally:
                 self._lock.release()
             if not self.schedule.name or time.monotonic() > until_s or self._gives_way(follower):
-                return
-            await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
-
-    async def _sum_slices(self, follower: Follower) -> None:
-        """Run slices against the signed sums, until the pass ends or gives way. Updates keep it valid."""
-        while True:
-            async with self._lock:
-                applied = self._applied(follower)
-                if self.schedule.wait_s or not self._uses_sums(follower):
-                    return
-                if not (self.schedule.name and self._by_sums):
-                    self._begin(by_sums=True)
-                began_s = time.monotonic()
-                self._record(applied.version, await self._compare_sums(follower, applied, self.schedule.name))
-            if not self.schedule.name or self._gives_way(follower):
                 return
             await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
 
