@@ -20,6 +20,7 @@ from ..config.units import format_address
 from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
 from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
+from ..net.delivery import until_tunneled
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped
@@ -178,7 +179,12 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
         running = host.own(engine.run(host.stop))
         try:
             await host.until_stopped()
+            grace_ends_s = asyncio.get_running_loop().time() + config.grace_s
             await gateway.stop()
+            if settings.home is not None:  # our daemon's own time to stop is shorter than the grace period
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(grace_ends_s):
+                        await until_tunneled(host.client)
         finally:
             if updater.gate.restarting:  # a start holds its version on the other nodes through the gateway
                 running.cancel()

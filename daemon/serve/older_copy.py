@@ -90,7 +90,7 @@ class OlderCopy:
                     return await holds.enter_async_context(lease)
             await self._remove()
             try:
-                await self._pull(version)
+                self._copy = await self._pull(version)
             except BaseException:
                 await self._remove()
                 raise
@@ -106,7 +106,7 @@ class OlderCopy:
         self._copy = None
         await finish(asyncio.to_thread(shutil.rmtree, self._root, ignore_errors=True))
 
-    async def _pull(self, version: VersionInfo) -> None:
+    async def _pull(self, version: VersionInfo) -> VersionInfo:
         needed_bytes = 2 * version.size_bytes  # the daemon rebuilds the version in its home, and then sends it
         if (free_bytes := shutil.disk_usage(self._root.parent).free) < needed_bytes:
             sizes = f"{format_size(needed_bytes)}, and {self._root.parent} has {format_size(free_bytes)} free"
@@ -126,4 +126,4 @@ class OlderCopy:
             pulled = msgspec.json.decode(output.read(), type=_Pulled).version
         if pulled.manifest != version.manifest:
             raise UnknownVersionError("another version has taken its number", remedy="")
-        self._copy = pulled
+        return pulled

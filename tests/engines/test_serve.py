@@ -169,3 +169,26 @@ class TestRepackedAndSharded:
             everything = descendants(serve.process.pid)
             serve.process.terminate()
             assert (await serve.ended(), alive(everything)) == (0, [])
+
+
+@pytest.mark.real_start
+async def test_a_crash_after_two_nan_versions_is_outlasted_until_the_rollback(setup, head, root):
+    first = models.write_model(root / "first")
+    tensors = {name: each * float("nan") for name, each in models.read_tensors(first).items()}
+    diverged = models.write_variant(first, root / "diverged", tensors)
+    arguments, environment = serve_with(setup.split("-")[0], root)
+    environment["XDG_CACHE_HOME"] = str(root / "cache")
+    outside = "--home", root / "none", "--stream", "qwen", "--max-starts", "1", "--socket", head.config.local.socket
+    await head.publish("qwen", first)
+    async with Serve(root, [*outside, *arguments], environment, 900) as serve:
+        await serve.serving(1)
+        fresh = output((await serve.ask("/v1/completions", probe(model="qwen")))[1])
+        for version in 2, 3:
+            await head.publish("qwen", diverged)
+            await serve.serving(version)
+        os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
+        # Not every engine's warm-up minds a NaN.
+        await serve.until(lambda: "its weights contain NaN" in serve.log or serve.log.count('"method":"start"') == 2)
+        await head.publish("qwen", first)
+        await serve.serving(4, starts=2)
+        assert output((await serve.ask("/v1/completions", probe(model="qwen")))[1]) == fresh
