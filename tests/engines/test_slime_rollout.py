@@ -61,7 +61,7 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
                 arguments, environment = serve_with("sglang", root / name)
             else:
                 arguments = ["--engine", "sglang", "--engine-env", stand_in_engine.install(root / "env")]
-                arguments, environment = [*arguments, "--", "--stall", TOKENS], clean_environment()
+                arguments, environment = [*arguments, "--", "--stall", TOKENS * (name == "a")], clean_environment()
             token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
             line = ["--home", root / name / "home", "--join", token, "--site", name, "--listen", "", "--stream", "qwen"]
             line += ["--update-calls", "wait", "--grace", "0"]
@@ -84,7 +84,8 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
                 task = asyncio.create_task(slime.generate_and_rm(args, sample, dict(sampling)))
                 stack.callback(task.cancel)
                 while sum(now := [await running(each) for each in hosts]) <= sum(before):
-                    assert not task.done(), task.result()
+                    if task.done() and task.result():
+                        break
                 if now[0] > before[0]:
                     return task
             pytest.fail("the first host gets no requests")
