@@ -68,7 +68,7 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
             line += ["--gateway-advertise", "127.0.0.2", *arguments]  # nothing listens there, so it needs a tunnel
             hosts.append(await stack.enter_async_context(Serve(root, line, environment, 900)))
         line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", head.home.root)
-        route = await asyncio.create_subprocess_exec(COMMAND, *line)
+        route = await asyncio.create_subprocess_exec(COMMAND, *line, "--balance", "roundrobin")
         stack.push_async_callback(route.wait)
         stack.callback(route.terminate)
         client = await stack.enter_async_context(AsyncClient(head.config.local.socket))
