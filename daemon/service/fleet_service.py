@@ -36,7 +36,7 @@ from ..pki.identity import Identity
 from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
 from ..tunnel.dialer import LocalGateway
-from .control_rights import ControlRights
+from .control_rights import ControlRights, controllers
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
@@ -242,7 +242,10 @@ class FleetService:
             for node, record in self._driver.swarm.presence.online().items()
         }
         nodes = {node: each for node, each in nodes.items() if each}
-        return FleetTurns(nodes=nodes, lag_s=self._driver.record_lag_s, awaited=self._tree.awaited(stream))
+        # A barrier makes all engines reload at once, which takes the same right as pausing them.
+        entitled = [node for node, each in controllers(self._gossip).items() if each.controls({stream})]
+        awaited = self._tree.awaited(stream, [self._driver.node, *entitled])
+        return FleetTurns(nodes=nodes, lag_s=self._driver.record_lag_s, awaited=awaited)
 
     def owned(self) -> list[FleetStatus]:
         """List the hosts of the streams published here, without waiting.

@@ -108,12 +108,14 @@ class ReportTree:
         """Tell the hosts that a barrier wants a version served. It costs a round only if engines wait for a turn."""
         self._awaited[stream] = max(self._awaited.get(stream, (version, now_s)), (version, now_s + ROUND_S))
         engines = (each for record in self._gossip.nodes.values() for each in record.engines if each.stream == stream)
-        if self.awaited(stream) < version and any(each.reload in {Reload.WAITING, Reload.ASIDE} for each in engines):
+        is_news = self.awaited(stream, {self._me}) < version
+        if is_news and any(each.reload in {Reload.WAITING, Reload.ASIDE} for each in engines):
             self._hurry(now_s)
 
-    def awaited(self, stream: str) -> Order:
-        """Return the newest version of a stream for which any node's barrier may be waiting."""
-        asking = [each.subscription for each in self._branches.values() if stream in each.subscription.streams]
+    def awaited(self, stream: str, nodes: Iterable[bytes]) -> Order:
+        """Return the newest version of a stream for which a barrier on one of `nodes` may be waiting."""
+        theirs = (self._branches[node].subscription for node in nodes if node in self._branches)
+        asking = [each for each in theirs if stream in each.streams]
         if any(each.awaited is None for each in asking):
             return _ANY_VERSION
         return max((order for each in asking for name, order in each.awaited or () if name == stream), default=(0, 0))

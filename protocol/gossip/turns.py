@@ -12,7 +12,7 @@ every delay is limited by the deciding engine's own clock.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -145,7 +145,7 @@ class ReloadQueue(_Queue):
     """The wait for a reload of about `load_s` seconds. The oldest version goes first, so that no engine starves."""
 
     def __init__(self, limits: Limits, load_s: float, now_s: float) -> None:
-        super().__init__(Limits(limits.percent, max(limits.restart_s, _TURN_LOADS * load_s)), now_s)
+        super().__init__(Limits(max(limits.percent, 1), max(limits.restart_s, _TURN_LOADS * load_s)), now_s)
         self.load_s = load_s
         self.is_covered = False
         """Whether another engine served at the last `delay`."""
@@ -158,15 +158,22 @@ class ReloadQueue(_Queue):
         if running or admitted != self._admitted:
             self._admitted, self._used_s = admitted, now_s
 
+    def is_in_demand(self, asking: int, running: int, now_s: float) -> bool:
+        """Return whether the requests that wait for a newer version outweigh those that use the old one.
+
+        A single one is not enough for an engine in use, because a router takes it from one engine to the next.
+        """
+        return asking > max(running, now_s < self._used_s + UNUSED_S)
+
     def delay(self, own: EngineState, fleet: Fleet, lag_s: float, now_s: float) -> str:
         """Return what the engine `own` waits for, or "" if it may reload. `lag_s` is how late nodes sign a change."""
         elapsed_s = self._tick(now_s)
         others = [(node, each) for node, each in self._others(own, fleet, now_s) if each.reload or _has_place(each)]
         self.is_covered = not all(_has_place(each) for _, each in others)
-        wave = self._limits.wave(len(others) + 1)
+        wave = self._limits.wave(_credible_count(others) if len(self._seen) > 1 else len(others) + 1)
         is_overdue = now_s >= self._began_s + math.ceil(100 / self._limits.percent) * self._limits.restart_s
         is_unused = now_s >= self._used_s + max(UNUSED_S, _UNUSED_SHARE * self.load_s)
-        if not others or is_overdue or is_unused:
+        if not others or is_overdue or is_unused or _is_from_old_daemon(own, fleet):
             return ""
         busy = self._count_restarting(others, elapsed_s, is_proven=True)
         place = own.serves, own.id
@@ -177,6 +184,18 @@ class ReloadQueue(_Queue):
         self._was_free = busy < wave and now_s >= self._began_s + SETTLE_S + 2 * lag_s
         is_next = ahead < wave - busy + self._idle_s // (IDLE_S + 2 * lag_s)
         return "" if self._was_free and is_next else "waits for its turn"
+
+
+def _credible_count(others: Sequence[tuple[bytes, EngineState]]) -> int:
+    """Count these engines and one's own. One node may invent some, so none has more than one above the next."""
+    *rest, most = sorted([0, 1, *Counter(node for node, _ in others).values()])
+    return sum(rest) + min(most, rest[-1] + 1)
+
+
+def _is_from_old_daemon(own: EngineState, fleet: Fleet) -> bool:
+    """A daemon of release 0.3.0 lists the engines, but tells neither of reloads nor of barriers."""
+    engines = [each for listed in fleet.values() for each in listed]
+    return any(each.id == own.id for each in engines) and not any(each.reload for each in engines)
 
 
 def _has_place(engine: EngineState) -> bool:

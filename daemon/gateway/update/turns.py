@@ -106,7 +106,7 @@ class Turns:
         if self._reload is not Reload.BEGUN and await self.delays(version):
             return False
         began_s, running = time.monotonic(), set(self._gate.running)
-        while queue.is_covered and not self._is_urgent(await self._listed()):
+        while queue.is_covered and not self._is_urgent(queue, await self._listed()):
             self._enter(Reload.ASIDE)
             if time.monotonic() < began_s + SETTLE_S:
                 running = set(self._gate.running)
@@ -120,10 +120,9 @@ class Turns:
         """Return whether an update has to wait in the queue. If its turn has come, it takes its place."""
         if (queue := self._queue) is None or version.stream != self._state.model.name:
             return False
-        self._enter(Reload.WAITING)
         listed = await self._listed()
         queue.note_requests(self._gate.admitted, self._gate.active, time.monotonic())
-        why = "" if self._is_urgent(listed) else self._delay(queue, listed)
+        why = "" if self._is_urgent(queue, listed) else self._delay(queue, listed)
         self._say("long reload", why, version.version, f"it takes about {queue.load_s:.0f} s")
         self._enter(Reload.WAITING if why else Reload.BEGUN)
         return bool(why)
@@ -136,15 +135,16 @@ class Turns:
                 self._say("long reload", "")
             self._enter(Reload.WAITING if goes_on else Reload.SERVING)
 
-    def _is_urgent(self, listed: FleetTurns | None) -> bool:
-        """Return whether the old version is not served anyway, or a barrier, a request or a trainer waits for a new."""
+    def _is_urgent(self, queue: ReloadQueue, listed: FleetTurns | None) -> bool:
+        """Return whether the old version is not served anyway, or a barrier, a trainer or most requests wait."""
         model, follower = self._state.model, self._context.model
         if self.percent >= 100 or model.applied is None or "trainer" in self._state.holds or self.is_unready():
             return True
         known = [follower.head or (0, 0), *((each.epoch, each.version) for each in follower.held)]
-        newer = [order[1] for order in known if order > model.applied.order]
-        is_asked = any(each.satisfied_by(number) for each in self._gate.waiting(model.name) for number in newer)
-        return is_asked or (listed is not None and listed.awaited > model.applied.order)
+        newer = {order[1] for order in known if order > model.applied.order}
+        asking = [each for each in self._gate.waiting(model.name) if any(map(each.satisfied_by, newer))]
+        is_awaited = any(each.is_empty for each in asking) or bool(listed and listed.awaited > model.applied.order)
+        return is_awaited or queue.is_in_demand(len(asking), self._gate.active, time.monotonic())
 
     async def _listed(self) -> FleetTurns | None:
         try:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import shutil
+import sys
 
 import pytest
 from daemon.single import member_of
@@ -13,6 +14,8 @@ from support.serving import Serve
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
+from patchswarm.daemon.client.fleet import Registration, Turn
+from patchswarm.protocol.wire.manifest import Phase, Reload
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
@@ -25,7 +28,7 @@ async def publish(head, root, number, **config):
     await head.publish("qwen", folder)
 
 
-def serve_on(socket, root):
+def serve_on(socket, root, command=(COMMAND,)):
     """Its engine ends no start while root/hold exists, and fails on a model type that it does not know."""
     program = root / "env/bin/vllm"
     if not program.exists():
@@ -34,7 +37,7 @@ def serve_on(socket, root):
         program.write_text(program.read_text().replace("exec ", check + "exec "))
     line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", root / "env", "--home", root / "none"]
     line += ["--socket", socket, "--", "--hold", root / "hold"]
-    return Serve(root, line, clean_environment() | {"HOME": str(root)})
+    return Serve(root, line, clean_environment() | {"HOME": str(root)}, command=command)
 
 
 async def eventually(ask):
@@ -165,3 +168,30 @@ async def test_requests_wait_through_the_restart_of_the_only_engine(head, root):
     finally:
         route.terminate()
         await route.wait()
+
+
+@pytest.mark.extended
+async def test_a_reload_waits_for_its_turn_and_gives_way_to_a_restart(head, root):
+    slow = "from patchswarm.protocol.gossip.turns import ReloadTimes; ReloadTimes.expected_s = lambda *_: 1200"
+    command = sys.executable, "-P", "-c", f"{slow}; from patchswarm.daemon.cli import main; main()"
+
+    def other_is(reload):
+        turn = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=reload)
+        member.node.service.hosts.register("other", Registration(turn=turn, ttl_s=600))
+
+    await publish(head, root, 1)
+    async with member_of(head, root) as member, serve_on(member.config.local.socket, root, command) as serve:
+        await serve.serving(1)
+        for old, new in (1, 2), (2, 4):
+            other_is(Reload.ASIDE)
+            await publish(head, root, old + 1)
+            await saying([serve], f"version {old + 1} needs a long reload", 1)
+            assert await generated(serve.session, serve.url) == (old, old)
+            if new == 4:
+                await publish(head, root, 4, rope_theta=2)
+            other_is(Reload.SERVING)
+            await serve.serving(new)
+            assert await generated(serve.session, serve.url) == (new, new)
+            assert serve.log.count("starting vllm") == old
+        status = (await serve.ask("/patchswarm/status"))[1]
+        assert (status["note"], status["turn"]["reload"]) == ("", "serving")

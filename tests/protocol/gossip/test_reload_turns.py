@@ -95,3 +95,28 @@ def test_a_measurement_replaces_the_estimate():
     times.measured(0.5, 3)
     times.measured(0, 99)
     assert [times.expected_s(share, 1e12, 3000) for share in (0, 0.5, 1)] == [0, 3, 20]
+
+
+@pytest.mark.parametrize(
+    ("asking", "running", "now_s", "expected"),
+    [(1, 0, 29, False), (1, 0, 30, True), (0, 0, 30, False), (2, 0, 0, True), (8, 8, 0, False), (9, 8, 0, True)],
+)
+def test_requests_end_the_wait_only_if_they_outweigh_those_that_are_served(asking, running, now_s, expected):
+    assert ReloadQueue(LIMITS, LOAD_S, 0).is_in_demand(asking, running, now_s) == expected
+
+
+@pytest.mark.parametrize(
+    ("sizes", "invented", "percent", "expected"),
+    [([1] * 4, 32, 25, 1), ([8], 0, 25, 2), ([8, 8], 0, 25, 4), ([8, 8], 0, 0, 1)],
+)
+def test_the_first_wave_is_a_share_of_the_real_engines(sizes, invented, percent, expected):
+    real = {bytes([at]): [engine(100 * at + n) for n in range(size)] for at, size in enumerate(sizes)}
+    fleet = real | {b"liar": [engine(1000 + n, Reload.SERVING) for n in range(invented)]}
+    owns = [each for listed in real.values() for each in listed]
+    assert sum(not ReloadQueue(Limits(percent, 600), LOAD_S, 0).delay(own, fleet, 0, 10) for own in owns) == expected
+
+
+@pytest.mark.parametrize(("listed_as", "waits"), [(Reload.NONE, False), (Reload.WAITING, True)])
+def test_an_engine_whose_daemon_tells_of_no_barriers_does_not_wait_for_a_restart(listed_as, waits):
+    fleet = {b"own": [engine(2, listed_as)], b"other": [engine(1, Reload.NONE, phase=Phase.RESTARTING)]}
+    assert bool(ReloadQueue(LIMITS, LOAD_S, 0).delay(engine(2), fleet, 0, 10)) == waits

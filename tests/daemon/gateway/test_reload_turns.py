@@ -1,0 +1,165 @@
+"""Long reloads take turns, on real daemons and gateways."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.serve.test_turns import eventually, generated
+from daemon.single import member_of, until
+from local_fleet import COMMAND, free_port
+
+from daemon.gateway import host
+from patchswarm import AsyncClient
+from patchswarm.daemon.client.fleet import Registration, Turn
+from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.gateway.update import turns
+from patchswarm.daemon.gateway.version_policy import Staleness
+from patchswarm.daemon.route.haproxy import find_haproxy
+from patchswarm.protocol.wire.manifest import Phase, Reload
+
+WAITS = "version {} needs a long reload, and waits for its turn"
+
+
+async def publish(client, root, number):
+    write_weights(root / str(number), number)
+    await client.publish(root / str(number), stream="qwen", label=f"step_{number}")
+
+
+@contextlib.asynccontextmanager
+async def slow_host(socket, **settings):
+    """It serves version 1, and takes its reloads for long ones."""
+    async with (
+        ContractVllm() as engine,
+        host.gateway(socket, engine="vllm", engine_url=engine.url, **settings) as gateway,
+    ):
+        await gateway.until(lambda status: status.moves)
+        gateway.engine = engine
+        gateway.updater.turns.times.measured(1, 1200)
+        yield gateway
+
+
+async def occupy(client, seen_by):
+    """Let an engine beside `client` keep the only place."""
+    turn = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.ASIDE)
+    await client.register_gateway("busy", Registration(turn=turn, ttl_s=600))
+
+    async def is_seen():
+        return any(turn in each for each in (await seen_by.updater.context.model.turns()).nodes.values())
+
+    await eventually(is_seen)
+
+
+@pytest.fixture
+async def fleet(head, root):
+    async with AsyncClient(head.config.local.socket) as client, member_of(head, root, slots=1) as member:
+        await publish(client, root, 1)
+        yield SimpleNamespace(client=client, member=member, socket=member.config.local.socket)
+
+
+async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, head, root):
+    try:
+        find_haproxy()
+    except ConfigError:
+        pytest.skip("haproxy is not installed")
+    async with contextlib.AsyncExitStack() as stack:
+        address = f"127.0.0.1:{free_port()}"
+        line = ("route", "--stream", "qwen", "--listen", address, "--home", head.home.root)
+        route = await asyncio.create_subprocess_exec(COMMAND, *line)
+        stack.push_async_callback(route.wait)
+        stack.callback(route.terminate)
+        sockets = fleet.socket, (await stack.enter_async_context(member_of(head, root, "b"))).config.local.socket
+        hosts = [await stack.enter_async_context(slow_host(each)) for each in sockets]
+        first, second = sorted(hosts, key=lambda each: each.status.turn.id)
+
+        async def is_routed():
+            listed = (await fleet.client.fleet("qwen")).hosts
+            return [each.reachable for one in listed for each in one.gateways] == [True, True]
+
+        await eventually(is_routed)
+        for each in hosts:
+            each.engine.faults["/collective_rpc"] = ["wait"]
+        await publish(fleet.client, root, 2)
+        for reloading, serving, version in (first, second, 1), (second, first, 2):
+            await reloading.until(lambda status: status.state == "loading")
+            answers = await asyncio.gather(*(generated(first.session, f"http://{address}") for _ in range(8)))
+            assert answers == [(version, version)] * 8
+            assert (await fleet.client.wait_fleet("qwen", 1)).reached == 2
+            assert serving.status.note == (WAITS.format(2) if version == 1 else "")
+            assert [(await each.ask("/health")).status for each in (reloading, serving)] == [503, 200]
+            reloading.engine.go_on.set()
+        assert (await fleet.client.wait_fleet("qwen", 2)).reached == 2
+
+
+@pytest.mark.parametrize("cause", ["barrier", "request", "pause", "update call", "lag", "lost weights"])
+async def test_the_wait_holds_no_slot_and_ends_when_it_helps_nobody(fleet, root, cause):
+    async with slow_host(fleet.socket, wait_on_update_calls=True, staleness=Staleness(versions=2)) as gateway:
+        await occupy(fleet.client, gateway)
+        for number in 2, 3:
+            await publish(fleet.client, root, number)
+            await gateway.until(lambda status, number=number: status.note == WAITS.format(number))
+        assert (await generated(gateway.session, gateway.url, min_version=9, wait_s=0.2))[0] == 409
+        assert await generated(gateway.session, gateway.url) == (1, 1)
+        match cause:
+            case "barrier":
+                await fleet.client.wait_fleet("qwen", 3)
+            case "request":
+                assert (await generated(gateway.session, gateway.url, min_version=2, wait_s=1.5))[0] == 409
+                both = (generated(gateway.session, gateway.url, min_version=2) for _ in range(2))
+                assert await asyncio.gather(*both) == [(3, 3)] * 2
+            case "pause":
+                assert (await gateway.ask("/pause", {})).status == 200
+            case "update call":
+                assert (await gateway.ask("/update_weights", {"weight_dir": "step_3"})).status == 200
+            case "lag":
+                await publish(fleet.client, root, 4)
+            case "lost weights":
+                gateway.engine.label = "default"
+        status = await gateway.until(lambda status: len(status.moves) > 1)
+        assert (status.moves[1].version >= 3, status.note, status.turn.reload) == (True, "", Reload.SERVING)
+
+
+@pytest.mark.parametrize(("load_s", "percent"), [(29, 25), (1200, 100)])
+async def test_a_short_reload_or_a_share_of_all_takes_no_turn(fleet, root, load_s, percent):
+    async with slow_host(fleet.socket, restart_percent=percent) as gateway:
+        gateway.updater.turns.times.measured(1, load_s)
+        await occupy(fleet.client, gateway)
+        await publish(fleet.client, root, 2)
+        assert (await gateway.at(2)).ready
+
+
+async def test_a_running_request_ends_before_the_reload(fleet, root, monkeypatch):
+    monkeypatch.setattr(turns, "SETTLE_S", 0)
+    monkeypatch.setattr(turns, "POLL_S", 0.01)
+    other = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.SERVING)
+    fleet.member.node.service.hosts.register("other", Registration(turn=other, ttl_s=600))
+    async with slow_host(fleet.socket) as gateway:
+        await gateway.engine.allow(0)
+        answer = asyncio.create_task(generated(gateway.session, gateway.url))
+        await until(lambda: gateway.engine.running)
+        await publish(fleet.client, root, 2)
+
+        async def is_aside():
+            return any(each.reloading for one in (await fleet.client.fleet("qwen")).hosts for each in one.gateways)
+
+        await eventually(is_aside)
+        assert gateway.status.state == "rebuilt"
+        await gateway.engine.allow(None)
+        assert await answer == (1, 1)
+        await gateway.at(2)
+
+
+async def test_a_barrier_ends_the_wait_only_with_the_right_to_pause(fleet, head, root):
+    async with slow_host(fleet.socket) as gateway, member_of(head, root, "b") as other:
+        await occupy(fleet.client, gateway)
+        await publish(fleet.client, root, 2)
+        async with AsyncClient(other.config.local.socket) as client:
+            node, hosts = (await client.node()).node, fleet.member.node.service.hosts
+            barrier = asyncio.create_task(client.wait_fleet("qwen", 2, hosts=1))
+            await until(lambda: hosts._tree.awaited("qwen", [bytes.fromhex(node)])[1] == 2)
+            await gateway.until(lambda status: status.note == WAITS.format(2))
+            assert hosts.turns("qwen").awaited == (0, 0)
+            await head.node.service.hosts.set_controller(node, granted=True)
+            assert (await barrier).reached == 1
