@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
+from patchswarm.daemon.gateway.drivers.routes import PAUSES, RESUMES
+
 from .scenario import STALL_S, Trouble
 from .world import World
 
@@ -38,7 +40,8 @@ class Faults:
         """Return a call's fault, if any, and how long it hangs. In each run, a few routes fail most of the time."""
         world = self._world
         if call not in self._rates:
-            self._rates[call] = 0.6 if world.random.random() < 0.15 else world.scenario.fault_rate
+            is_weak = world.random.random() < (0.4 if call in (*PAUSES, *RESUMES) else 0.15)
+            self._rates[call] = 0.6 if is_weak else world.scenario.fault_rate
         if not world.has(trouble, self._rates[call] * (_POLL_SHARE if is_poll else 1)):
             return None, 0.0
         fault, hang_s = world.random.choice(self._kinds), 0.0

@@ -106,10 +106,10 @@ class Host:
             self.world.reached[f"request gets {error}"] += 1
             self.judge.service.refused(request, error)
 
-    async def control(self, target: str) -> bool:
-        """Make one of the trainer's calls, and return whether it has succeeded."""
+    async def control(self, target: str, body: bytes | None = None) -> bool:
+        """Make a call that controls generation, and return whether it has succeeded."""
         self.world.note(self.name, f"gets {target}")
-        self.gateways[0].accept(call := Call("POST", target, None))
+        self.gateways[0].accept(call := Call("POST", target, body))
         try:
             async with call:
                 self.world.note(self.name, f"ends {target}: {call.status} {(await call.read()).decode()}")

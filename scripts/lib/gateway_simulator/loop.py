@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import heapq
 import itertools
+import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, cast
@@ -82,6 +83,8 @@ class VirtualLoop:
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and then kill all processes. Raises what it or any callback raises, and SpinError."""
         asyncio._set_running_loop(self._as_loop)  # noqa: SLF001 -- asyncio's hook for other loops
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(None, lambda _generator: None)  # a killed process leaves some contexts open
         try:
             main = Process("world").spawn(work)
             self._run_until(main.done)
@@ -93,6 +96,7 @@ class VirtualLoop:
                         process.kill()
                     self._run_until(lambda: not self._ready)
             finally:
+                sys.set_asyncgen_hooks(*hooks)
                 asyncio._set_running_loop(None)  # noqa: SLF001
 
     def _run_until(self, is_over: Callable[[], bool]) -> None:

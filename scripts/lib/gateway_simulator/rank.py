@@ -130,7 +130,7 @@ class Rank:
                 return Reply(mismatched=("weight",))
             end = self._world.versions[MODEL][command.end]
             self._staged = command, () if command.relative else daemon.values(end).damage
-        return Reply(text_only=True, check=not self._checked)
+        return Reply(text_only=True, check=not self._checked, repacked=int(self._world.scenario.repacks))
 
     def _commit(self, command: plugin.Commit) -> None:
         if self._staged is None or self._staged[0].manifest != command.manifest:
@@ -146,6 +146,7 @@ class Rank:
             self.weights = files if command.check else self.weights
             if differs:
                 raise RankError(f"a tensor {plugin.DIFFERS}")
+        self._world.reached["delta that reloads tensors"] += command.reload
         self._checked |= command.check
         self.manifest, self._relative = command.manifest, stage.keep and (was_relative or bool(stage.path))
         self._world.reached["relative delta" if stage.relative else "absolute delta"] += 1

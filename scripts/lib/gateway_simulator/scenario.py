@@ -21,6 +21,8 @@ PAUSE_S: Final = 12.0
 VERIFY_S: Final = 10.0
 LONG_S: Final = 4.0
 """A longer reload takes a turn."""
+RETRY_S: Final = 5.0
+"""The first wait before a config that has failed twice is tried again."""
 
 
 class Trouble(StrEnum):
@@ -39,6 +41,7 @@ class Trouble(StrEnum):
     UNKEYED_REQUESTS = "unkeyed requests"
     TRAINER_PAUSES = "trainer pauses"
     OTHER_PAUSES = "pauses by somebody else"
+    ADMIN_CALLS = "aborts and verifications"
     SICK_ENGINES = "engines that cannot generate"
     ENGINE_RESTARTS = "engine restarts"
     DAEMON_RESTARTS = "daemon restarts"
@@ -60,6 +63,8 @@ class Scenario:
     """Of each host's engine."""
     streams: tuple[str, ...]
     on_demand: bool
+    repacks: bool
+    """Whether each delta reloads some tensors."""
     quiesce: bool
     constraints: bool
     prefix_cache_age: int
@@ -87,6 +92,7 @@ class Scenario:
             nodes=2 if hosts == 1 and random.random() < 0.15 else 1,
             streams=adapters if only_adapters else (MODEL, *adapters),
             on_demand=random.random() < 0.35,
+            repacks=random.random() < 0.15,
             quiesce=random.random() < 0.15,
             constraints=hosts == 1 or random.random() < 0.3,
             prefix_cache_age=random.choice([0, 0, 2]),

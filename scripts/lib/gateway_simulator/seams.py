@@ -1,4 +1,4 @@
-"""Replace the gateway's clock, randomness, log and sockets for one run. All of its other code runs unchanged."""
+"""Replace the gateway's clock, randomness, log and sockets for one run, and shorten two waits that have no setting."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from patchswarm.daemon.client import aio_client
 from patchswarm.daemon.gateway import server
 from patchswarm.daemon.gateway.admission import Admission
 from patchswarm.daemon.gateway.update import turns
+from patchswarm.protocol.gossip import turns as fleet_turns
 
 from .daemon import Connection, Daemon
 from .loop import PROCESS, Process
 from .network import Servers, Session
-from .scenario import LONG_S
+from .scenario import LONG_S, RETRY_S
 from .world import World
 
 _PACKAGES: Final = ("patchswarm.daemon.gateway.", "patchswarm.daemon.client.")
@@ -69,6 +70,7 @@ class Seams:
         yield aiohttp, "TCPConnector", dict
         yield aio_client, "AsyncConnection", self._connection
         yield turns, "LONG_S", LONG_S
+        yield fleet_turns, "RETRY_S", RETRY_S
         yield server, "listening", _listening
         yield server, "serve_http", self._serve_http
 

@@ -93,7 +93,7 @@ class _Story:
         world, scenario = self._world, self._world.scenario
         world.troubled = True
         world.reach("world", f"{scenario.engine} {'with' if scenario.plugin else 'without'} the plugin")
-        step_s = world.random.choice([2.5, 5.0, 10.0]) * scenario.hosts
+        step_s = world.random.choice([2.5, 6.0, 12.0]) * scenario.hosts
         events = [self._repeat(partial(self._step, stream), step_s) for stream in world.versions]
         for host in self._hosts:
             events.append(self._repeat(partial(self._request, host), 0.9 * scenario.hosts))
@@ -110,29 +110,33 @@ class _Story:
             if host.faults.suffered & {Trouble.DAMAGED_FILES, Trouble.SICK_ENGINES}:
                 host.faults.hinder(0)  # the gateway may hear of it only now
 
-    async def _repeat(self, event: Callable[[], Awaitable[None]], mean_s: float) -> None:
+    async def _repeat(self, event: Callable[[], Awaitable[None] | None], mean_s: float) -> None:
         loop = self._world.loop
         end_s = loop.now_s + TROUBLE_S
         while loop.now_s + (delay_s := self._world.random.expovariate(1 / mean_s)) < end_s:
             await asyncio.sleep(delay_s)
-            await event()
+            if (running := event()) is not None:
+                await running
 
     async def _strike(self, event: Callable[[Host], Awaitable[None]], host: Host) -> None:
-        """Updates are brief, so most events are aimed at one: they publish, and wait for some of its calls."""
+        """Updates are brief, so each event gets its own: it begins between the calls of one, or shortly before."""
         random = self._world.random
-        await self._request(host)
-        if random.random() < 0.6:
+        self._request(host)
+        if random.random() < 0.5:
             self._publish(random.choice(self._world.scenario.streams))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(2.0):
-                    for _ in range(random.randint(-2, 6)):
+                    for _ in range(random.randint(0, 6)):
                         host.api.commanded.clear()
                         await host.api.commanded.wait()
             await asyncio.sleep(random.choice([0.0, 0.002, 0.03]))
+        else:
+            self._world.loop.call_later(random.uniform(0, 3), self._step, random.choice(self._world.scenario.streams))
         await event(host)
 
-    async def _step(self, stream: str) -> None:
-        self._publish(stream)
+    def _step(self, stream: str) -> None:
+        if self._world.troubled:
+            self._publish(stream)
 
     def _publish(self, stream: str) -> None:
         world, last = self._world, self._world.versions[stream][-1]
@@ -147,7 +151,7 @@ class _Story:
         for daemon in self._daemons:
             self._tasks.create_task(daemon.fetch(version))
 
-    async def _request(self, host: Host) -> None:
+    def _request(self, host: Host) -> None:
         random, requests = self._world.random, host.seen.requests
         requests.append(Request.draw(self._world, len(requests)))
         self._tasks.create_task(host.send(requests[-1], random.uniform(0, 2) if random.random() < 0.06 else None))

@@ -10,6 +10,7 @@ from typing import Final
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.gateway.core.events import StartsFailed
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -58,6 +59,8 @@ class Supervisor:
         version = next((world.versions[MODEL][each] for each in held if not world.versions[MODEL][each].bad), None)
         if version is None:
             return "there is no version to start on"
+        skipped = world.versions[MODEL][version.number + 1 : held[0] + 1]
+        updater.gate.dispatch(StartsFailed({each.manifest: "it did not start" for each in skipped if each.bad}))
         async with contextlib.AsyncExitStack() as holds:
             leases = [await holds.enter_async_context(each.lease(MODEL, version.number)) for each in clients]
             await asyncio.sleep(world.scenario.reload_s)

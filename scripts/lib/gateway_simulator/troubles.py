@@ -24,9 +24,22 @@ async def _trainer_pauses(host: Host) -> None:
     if world.random.random() < 0.08:
         world.reach(host.name, "trainer leaves its pause to expire")
         await asyncio.sleep(PAUSE_S)
+        return
+    rules.trainer_until_s = 0.0
+    if world.troubled and world.random.random() < 0.15:
+        world.reach(host.name, "trainer pauses again without a resume")
+        await _trainer_pauses(host)
     else:
-        rules.trainer_until_s = 0.0
         await host.control("/resume")
+
+
+async def _admin_calls(host: Host) -> None:
+    host.faults.suffer(Trouble.ADMIN_CALLS)
+    if host.world.random.random() < 0.5:
+        await host.control("/patchswarm/verify")
+    else:
+        path = "/abort_requests" if host.world.scenario.engine == "vllm" else "/abort_request"
+        await host.control(path, b'{"abort_all":true}')
 
 
 async def _other_pauses(host: Host) -> None:
@@ -45,10 +58,10 @@ async def _other_pauses(host: Host) -> None:
         if kind == "sleep without weights":
             rank.spoil(Damage("discarded memory", began_s))
             rank.forget()
-    await asyncio.sleep(NOTICE_S)
-    is_clear = engine.pauses == pauses and host.faults.calm_s(0) > 2 * NOTICE_S and engine is host.api.engine
+    await asyncio.sleep(NOTICE_S / 2)
+    is_clear = engine.pauses == pauses and host.faults.calm_s(0) > NOTICE_S and engine is host.api.engine
     host.judge.pauses.other_holds = is_clear
-    await asyncio.sleep(world.random.uniform(0, 5))
+    await asyncio.sleep(world.random.uniform(1.5, 6))
     host.judge.pauses.other_holds = False
     world.note(host.api.name, f"somebody else's {kind} ends")
     engine.paused &= kind != "pause" or engine.pauses != pauses
@@ -109,6 +122,7 @@ async def _gateway_restarts(host: Host) -> None:
 EVENTS: Final[dict[Trouble, tuple[Callable[[Host], Awaitable[None]], float]]] = {
     Trouble.TRAINER_PAUSES: (_trainer_pauses, 3.0),
     Trouble.OTHER_PAUSES: (_other_pauses, 6.0),
+    Trouble.ADMIN_CALLS: (_admin_calls, 6.0),
     Trouble.BIT_FLIPS: (_bit_flips, 8.0),
     Trouble.DAMAGED_FILES: (_files_get_damaged, 8.0),
     Trouble.SICK_ENGINES: (_engine_falls_sick, 10.0),

@@ -81,9 +81,11 @@ class World:
         self.reached: Counter[str] = Counter()
         self.trace: list[str] = []
 
-    def has(self, trouble: Trouble, chance: float = 1.0) -> bool:
-        """Return whether to make this trouble now."""
-        return self.troubled and trouble in self.scenario.troubles and self.random.random() < chance
+    def has(self, trouble: Trouble, chance: float) -> bool:
+        """Return whether to make this trouble now, and count it."""
+        if happens := self.troubled and trouble in self.scenario.troubles and self.random.random() < chance:
+            self.reached[trouble] += 1
+        return happens
 
     def at(self, path: str) -> Version:
         """Return the version in a folder."""

@@ -51,7 +51,6 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
     reached["answer on an older prefix"] += cache != start
     reached["answer with a constraint"] += bool(request.constraint)
     reached["answer of an adapter"] += request.stream != MODEL
-    reached["answer without a cache key"] += not request.keyed
 
 
 def check_served(seen: Evidence, served: Mapping[str, int]) -> None:

@@ -16,7 +16,7 @@ from ..world import Version, Weights
 from .evidence import NOTICE_S, Evidence
 
 _OF_A_STREAM: Final = frozenset({Trouble.BAD_VERSIONS})
-_HARMLESS: Final = _OF_A_STREAM | {Trouble.TRAINER_PAUSES, Trouble.SICK_ENGINES}
+_HARMLESS: Final = _OF_A_STREAM | {Trouble.TRAINER_PAUSES, Trouble.ADMIN_CALLS, Trouble.SICK_ENGINES}
 """These never change what a healthy stream loads."""
 
 

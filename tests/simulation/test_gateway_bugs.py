@@ -1,0 +1,127 @@
+"""Bugs that the gateway has had are put back, one at a time, and the simulator has to find each."""
+
+import asyncio
+import contextlib
+import itertools
+from collections import defaultdict
+from dataclasses import replace
+
+import pytest
+from gateway_simulator.scenario import Trouble
+from gateway_simulator.story import run_seed
+from gateway_simulator.world import World
+
+from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.core.events import Lost
+from patchswarm.daemon.gateway.core.state import GatewayState
+from patchswarm.daemon.gateway.drivers.base import EngineError
+from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+from patchswarm.daemon.gateway.errors import WeightVersionMovedError
+from patchswarm.daemon.gateway.proxy.pause_state import PauseFile, Saved
+from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
+from patchswarm.daemon.gateway.update.pause import PauseControl
+from patchswarm.daemon.gateway.update.turns import Turns
+from patchswarm.daemon.gateway.update.updater import Updater
+
+TRIES = 300
+
+
+def a_failed_pause_of_an_update_resumes_the_engine(patch):
+    """Up to 0.3.0, also during a trainer's pause."""
+    for_update = PauseControl.for_update
+
+    @contextlib.asynccontextmanager
+    async def resuming(self, **options):
+        try:
+            async with for_update(self, **options):
+                yield
+        except EngineError:
+            await self._engine.resume()
+            raise
+
+    patch.setattr(PauseControl, "for_update", resuming)
+    return lambda run: {Trouble.TRAINER_PAUSES, Trouble.ENGINE_CALLS} <= set(run.troubles) and len(run.troubles) < 5
+
+
+def a_refused_adapter_cuts_all_requests(patch):
+    """Up to 0.3.0."""
+    dispatch = AdmissionGate.dispatch
+
+    def cutting(self, event, **options):
+        if isinstance(event, Lost):
+            self.cut_all(WeightVersionMovedError(event.why))
+        dispatch(self, event, **options)
+
+    patch.setattr(AdmissionGate, "dispatch", cutting)
+    return lambda run: len(run.streams) > 1 and run.troubles == (Trouble.BAD_VERSIONS,)
+
+
+def an_update_waits_for_the_drain_of_another_stream(patch):
+    """Up to 0.3.0, one task updated all streams."""
+    attempt, locks = Updater._try, defaultdict(asyncio.Lock)
+
+    async def one_at_a_time(self, *arguments):
+        async with locks[self]:
+            await attempt(self, *arguments)
+
+    patch.setattr(Updater, "_try", one_at_a_time)
+    return lambda run: len(run.streams) > 1 and run.troubles == (Trouble.LONG_REQUESTS,)
+
+
+def all_hosts_reload_at_once(patch):
+    """Up to 0.3.0."""
+    patch.setattr(Turns, "begin_reload", lambda *_: asyncio.sleep(0, True))
+    return lambda run: run.hosts > 1 and not run.constraints and run.troubles == (Trouble.NO_DELTAS,)
+
+
+def weights_from_damaged_files_keep_their_label(patch):
+    """Before e122edcc."""
+    patch.setattr(DoubtTracker, "against", lambda *_: None)
+    return lambda run: run.troubles == (Trouble.DAMAGED_FILES,)
+
+
+def an_unkeyed_prefix_outlives_an_update(patch):
+    """Before cf6314c1."""
+    patch.setattr(GatewayState, "needs_flush", lambda *_: False)
+    return lambda run: run.troubles == (Trouble.UNKEYED_REQUESTS,)
+
+
+def an_update_ends_the_pause_of_somebody_else(patch):
+    """Before 13570d6e."""
+    condition = VllmEngine.condition
+
+    async def never_paused(self):
+        return replace(await condition(self), paused=False)
+
+    patch.setattr(VllmEngine, "condition", never_paused)
+    return lambda run: run.engine == "vllm" and run.troubles == (Trouble.OTHER_PAUSES,)
+
+
+def a_new_gateway_forgets_the_trainers_pause(patch):
+    """Before 5d0bccda."""
+    patch.setattr(PauseFile, "read", lambda _: Saved())
+    return lambda run: run.troubles == (Trouble.GATEWAY_RESTARTS, Trouble.TRAINER_PAUSES)
+
+
+BUGS = [
+    (a_failed_pause_of_an_update_resumes_the_engine, "trainer's pause", 304),
+    (a_refused_adapter_cuts_all_requests, "isolation", 384),
+    (an_update_waits_for_the_drain_of_another_stream, "isolation", 203),
+    (all_hosts_reload_at_once, "turns", 255),
+    (weights_from_damaged_files_keep_their_label, "doubt", 2496),
+    (an_unkeyed_prefix_outlives_an_update, "prefix", 0),
+    (an_update_ends_the_pause_of_somebody_else, "another's pause", 25747),
+    (a_new_gateway_forgets_the_trainers_pause, "trainer's pause", 2342),
+]
+
+
+@pytest.mark.parametrize(("put_back", "rule", "seed"), BUGS)
+def test_a_seed_fails_with_the_bug_and_passes_without_it(put_back, rule, seed):
+    """A change to the gateway changes what a seed does, so the next seeds with a fitting scenario are tried too."""
+    with pytest.MonkeyPatch.context() as patch:
+        fits = put_back(patch)
+        seeds = itertools.islice((each for each in itertools.count(seed) if fits(World(each).scenario)), TRIES)
+        found = next((outcome for outcome in map(run_seed, seeds) if outcome.rule == rule), None)
+    assert found, f"none of {TRIES} seeds has found the bug"
+    print(f"{put_back.__name__}: seed {found.seed}: {found.violation}")
+    assert run_seed(found.seed).violation == ""
