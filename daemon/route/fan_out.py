@@ -176,7 +176,8 @@ class FanOut:
         targets = sorted(self._gateways().values(), key=lambda each: not each.listed)
         for target in targets:
             try:
-                reply = await asyncio.wait_for(self._send(target, request, request.raw_path, {}), STRAGGLER_S)
+                async with asyncio.timeout(STRAGGLER_S):
+                    reply = await self._send(target, request, request.raw_path, {})
             except TimeoutError:
                 continue
             if reply is not None and reply.status < 500:

@@ -238,7 +238,8 @@ class FleetPause:
     async def _visit(self, name: str, target: Target) -> None:
         reply = None
         with contextlib.suppress(TimeoutError):
-            reply = await asyncio.wait_for(self._exchange(name, target), _ASK_S)
+            async with asyncio.timeout(_ASK_S):
+                reply = await self._exchange(name, target)
         call, state = self._call, self._current
         if (
             reply
@@ -250,7 +251,8 @@ class FleetPause:
         ):
             reply = None
             with contextlib.suppress(TimeoutError):
-                reply = await asyncio.wait_for(self._fan_out.repeat(target, call.request, call.headers), 10 * _ASK_S)
+                async with asyncio.timeout(10 * _ASK_S):
+                    reply = await self._fan_out.repeat(target, call.request, call.headers)
             self._note(name, call.state, reply)
 
     async def _exchange(self, name: str, target: Target) -> Reply | None:

@@ -229,7 +229,8 @@ class Placement:
         reply = None
         with contextlib.suppress(TimeoutError):
             if worker := gateway.worker:
-                reply = await asyncio.wait_for(self._fan_out.check(Target(worker, False, None), {}, "?held=ok"), _ASK_S)
+                async with asyncio.timeout(_ASK_S):
+                    reply = await self._fan_out.check(Target(worker, False, None), {}, "?held=ok")
         if reply is not None:
             health = reply.decode(_Health) or _Health()
             gateway.streams, gateway.serves_any = health.adapter_streams, health.ready

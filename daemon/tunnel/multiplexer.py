@@ -228,7 +228,8 @@ class Tunnel:
             self._h2.ping(bytes(8))
             self._wake.set()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._heard.wait(), within_s)
+                async with asyncio.timeout(within_s):
+                    await self._heard.wait()
         return self._heard.is_set() and not self._reason
 
     def close(self, reason: str) -> None:

@@ -98,7 +98,8 @@ class PartialResults:
             is_repeat = False
             while preempted := [each for each in self._gate.running if each.preempted and not each.cut]:
                 try:
-                    await asyncio.wait_for(self._abort(preempted, is_repeat=is_repeat), PARTIAL_S)
+                    async with asyncio.timeout(PARTIAL_S):
+                        await self._abort(preempted, is_repeat=is_repeat)
                 except (EngineError, TimeoutError) as error:
                     _log.warning("requests not aborted", reason=str(error) or "the engine did not answer")
                 is_repeat = True
