@@ -19,7 +19,7 @@ from gateway_simulator.request import Request
 from gateway_simulator.scenario import MODEL, Trouble
 from gateway_simulator.seams import Seams
 from gateway_simulator.story import run_seed
-from gateway_simulator.world import Version, World
+from gateway_simulator.world import Version, Weights, World
 
 from patchswarm.daemon.gateway import admission
 from patchswarm.daemon.gateway.core.state import GatewayState
@@ -87,14 +87,36 @@ def test_a_busy_loop_ends_the_run():
         VirtualLoop().run(spin())
 
 
+def lone_host(folder, **settings):
+    world = World(0)
+    world.scenario = replace(
+        world.scenario, hosts=1, nodes=1, supervised=False, streams=(MODEL,), reload_s=0.2, **settings
+    )
+    world.versions = {MODEL: [Version(MODEL, 0), Version(MODEL, 1)]}
+    seams = Seams(world, folder)
+    return world, seams, Host(world, seams, 0)
+
+
+def test_damaged_files_are_not_believed_over_the_signed_sums(tmp_path):
+    world, seams, host = lone_host(tmp_path, plugin=True, on_demand=True)
+
+    async def story():
+        await host.daemons[0].fetch(world.versions[MODEL][1])
+        scrub = asyncio.create_task(host.daemons[0].damage(MODEL, unnoticed_s=3600))
+        host.start()
+        await asyncio.sleep(20)
+        assert not scrub.done()
+        assert set(host.api.engine.holds(MODEL)) == {Weights(1)}
+        assert host.seen.status().ready
+
+    with seams.installed():
+        world.loop.run(story())
+
+
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])
 def test_an_engine_that_restarts_between_its_load_and_its_resume_gets_no_request(engine, tmp_path):
     """Few seeds do this. The daemon is slow to end the lease, and the new process confirms the resume."""
-    world = World(0)
-    alone = {"hosts": 1, "nodes": 1, "supervised": False, "on_demand": False, "streams": (MODEL,)}
-    world.scenario = replace(world.scenario, engine=engine, plugin=False, reload_s=0.2, **alone)
-    world.versions = {MODEL: [Version(MODEL, 0), Version(MODEL, 1)]}
-    host = Host(world, seams := Seams(world, tmp_path), 0)
+    world, seams, host = lone_host(tmp_path, engine=engine, plugin=False, on_demand=False)
     host.faults.suffer(Trouble.ENGINE_RESTARTS)
     host.seen.requests.append(request := Request(number=0, stream=MODEL, sent_s=0.0))
     daemon, answers = host.daemons[0], asyncio.Event()

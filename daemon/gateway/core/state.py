@@ -22,8 +22,10 @@ from .transitions import MOVING, State
 RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 60.0
 
-Check = Literal["files", "delta", "pass"]
-"""What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass."""
+Check = Literal["files", "delta", "pass", "source"]
+"""What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass.
+
+"source" stands for the files of a reload after which the engine still differed from the sums."""
 Holder = Literal["update", "trainer"]
 _BY_URGENCY: Final = ("loading", "resuming", "pausing", "error", "rebuilt", "fetching", "idle")
 

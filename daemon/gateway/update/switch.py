@@ -156,7 +156,7 @@ class VersionSwitch:
     async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> Plan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
         is_outdated = load.before.order >= load.applied.order if load.before else not load.path
-        if is_outdated or ("files" in self._state.mismatches and not load.adapter):
+        if is_outdated or (self._state.mismatches & {"files", "source"} and not load.adapter):
             raise PutOffError
         planner = self._loader.plan if load.path else self._loader.plan_without_files
         options = {"relative": True} if self._context.uses_sums(follower) else {}  # an override may lack this argument

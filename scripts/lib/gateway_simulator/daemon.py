@@ -96,7 +96,7 @@ class Daemon:
         """Damage the newest files, and all that are made from them, until a scrub finds it."""
         replica = self.replicas[stream]
         if replica.slots and not replica.damage:
-            replica.damage, replica.damaged_from = Damage("damage from a file"), replica.slots[-1]
+            replica.damage, replica.damaged_from = Damage("damage from a file", in_files=True), replica.slots[-1]
             self._world.note(self.name, f"the files of {replica.damaged_from}-{stream} get damaged")
             self._faults.suffer(Trouble.DAMAGED_FILES)
             await self._work(unnoticed_s)

@@ -28,6 +28,7 @@ class Rank:
         """While a calibration is unfinished, whether it prepares for relative deltas."""
         self._staged: tuple[plugin.Stage, tuple[Damage, ...]] | None = None
         self._pass = ""
+        self._mismatched: tuple[Damage, ...] = ()
 
     def spoil(self, damage: Damage) -> None:
         """Change the weights behind the plugin's back."""
@@ -41,6 +42,8 @@ class Rank:
         """Load a whole version. With the plugin, that can also fail silently. Raises RankError."""
         self.forget()
         weights = self.read(path)
+        if any(each.found_s for each in weights.damage) and self._faults.suffered == {Trouble.DAMAGED_FILES}:
+            self._world.fail("doubt", f"{weights} is loaded again, although it has failed two verifications")
         if not self._write_fails():
             self.weights = weights
         elif not self._world.scenario.plugin or self._world.random.random() < 0.5:
@@ -158,13 +161,18 @@ class Rank:
             return Reply(pending=True, compared=1, elements=2)
         if not self._differs(expected):
             return Reply(compared=2, elements=2)
+        # One mismatch says nothing against the files. The same again after a reload does, if the gateway hears of both.
+        for damage in self._mismatched:
+            if damage in self.weights.damage and self._faults.suffered == {Trouble.DAMAGED_FILES}:
+                damage.find(self._world.loop.now_s)
+        self._mismatched = self.weights.damage
         self._world.reached[f"mismatch with the {against}"] += 1
         self.forget()
         return Reply(mismatched=("weight",))
 
     def _differs(self, expected: Weights) -> bool:
         for damage in self.weights.damage:
-            if damage not in expected.damage:
+            if not damage.in_files:
                 damage.find(self._world.loop.now_s)
         return self.weights != expected
 

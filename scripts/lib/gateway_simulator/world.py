@@ -51,6 +51,7 @@ class Damage:
 
     cause: str
     found_s: float | None = None
+    in_files: bool = False
 
     def find(self, now_s: float) -> None:
         """Note that a daemon or a worker has noticed them."""

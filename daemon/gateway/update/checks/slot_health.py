@@ -13,7 +13,7 @@ from .....protocol.ids import digest
 from ....client.errors import ForbiddenError, LocalError
 from ....client.schemas import VersionInfo
 from ...core.events import Compared, Confirmed, Lost
-from ...errors import GroupNotReadyError
+from ...errors import GroupNotReadyError, GroupRefusedError
 from ...version_policy import identity
 from ..context import UpdateContext
 from ..follower import Follower
@@ -70,6 +70,10 @@ class SlotHealth:
         if "files" in self._gate.state.mismatches:
             await self._group.repair(version)
             self._gate.dispatch(Compared("files"))
+        if "source" in self._gate.state.mismatches:  # the files are about to be believed over the sums
+            with contextlib.suppress(ForbiddenError, GroupRefusedError):
+                await self._group.repair(version)
+            self._gate.dispatch(Compared("source"))
 
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
         """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
