@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import select
 import socket
 import ssl
 import sys
@@ -25,6 +26,8 @@ from ..client.errors import LocalError
 from .data import congestion
 
 _POLL_S: Final = 0.05
+_ANSWER_S: Final = 2.0
+"""A daemon that is silent for this long is not waited for. It still drains its tunnels when it is stopped."""
 _BACKLOG: Final = 4096
 _SHUTDOWN_S: Final = 1.0
 _TLS_CLOSE_S: Final = 3600.0
@@ -74,8 +77,8 @@ async def until_acknowledged(ports: Collection[int]) -> None:
 
 async def until_tunneled(daemon: AsyncClient) -> None:
     """Wait until the routers have the last responses of this host's stopped gateways, or the daemon is gone."""
-    with contextlib.suppress(LocalError):
-        while (await daemon.node()).draining_gateways:
+    with contextlib.suppress(LocalError, TimeoutError):
+        while (await asyncio.wait_for(daemon.node(), _ANSWER_S)).draining_gateways:
             await _pause()
 
 
@@ -101,7 +104,11 @@ def _delivered_bytes(transport: asyncio.Transport | None) -> int | None:
         return 0
     if transport.get_write_buffer_size():
         return None
-    with contextlib.suppress(OSError, ValueError):  # the socket has just closed
+    with contextlib.suppress(OSError, ValueError):  # the socket has just closed, or a sandbox lacks the ioctl
+        writable = select.poll()
+        writable.register(connection.fileno(), select.POLLOUT)
+        if not writable.poll(0):
+            return None
         if int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder):
             return None
     reading = congestion.read(connection)
