@@ -85,7 +85,7 @@ class StreamLifecycle:
         saved, due_s, carried = self._swarm.settings.follow, 0.0, set[str]()
         while True:
             if due_s <= time.monotonic():
-                carried, due_s = await self._carried(), time.monotonic() + CARRY_S
+                carried, due_s = await self._carried(served.live()), time.monotonic() + CARRY_S
             wanted = set(filter(self._host.config.streams.follows, served.live() | carried))
             if new := wanted.difference(self._swarm.settings.follow):
                 _log.info("following streams", served=sorted(new - carried), for_earlier_releases=sorted(new & carried))
@@ -98,11 +98,11 @@ class StreamLifecycle:
                     saved = follow
             await asyncio.sleep(CHECK_S)
 
-    async def _carried(self) -> set[str]:
-        """Return the streams that peers of earlier releases can get only through this node."""
+    async def _carried(self, served: frozenset[str]) -> set[str]:
+        """Return the further streams that peers of earlier releases can get only through this node."""
         swarm, gossip = self._swarm, self._gossip
         peers, online = [peer.node for peer in swarm.connected()], set(swarm.presence.online())
-        nodes, streams = dict(gossip.running()), list(gossip.streams)
+        nodes, streams = dict(gossip.running()), gossip.streams.keys() - served
         return await asyncio.to_thread(streams_to_carry, nodes, swarm.node, gossip.publishers(), peers, online, streams)
 
     async def _unfollow(self, stream: str) -> None:

@@ -28,10 +28,12 @@ def streams_to_carry(
         record = nodes.get(peer)
         if record is None or record.addresses or record.revision >= FOLLOWERS_REVISION:
             continue
-        others = [node for node in wanted_links(nodes, peer, publishers) & (online - {me}) if nodes[node].addresses]
+        needed = [stream for stream in streams if stream not in found and downloads(record, stream)]
+        if not needed or me not in (neighbors := wanted_links(nodes, peer, publishers)):
+            continue
+        others = [node for node in neighbors if node != me and node in online and nodes[node].addresses]
         dials_seeds = len(others) + 1 < ENOUGH
         if dials_seeds or any(node < me and nodes[node].revision >= FOLLOWERS_REVISION for node in others):
             continue
-        needed = [stream for stream in streams if downloads(record, stream)]
         found.update(stream for stream in needed if not any(downloads(nodes[node], stream) for node in others))
     return found

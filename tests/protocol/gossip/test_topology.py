@@ -195,6 +195,15 @@ def test_one_neighbor_carries_a_stream_for_an_earlier_release_that_cannot_be_dia
         assert carried() == expected
 
 
+def test_a_member_that_connects_to_every_host_makes_only_one_carry_a_stream():
+    nodes = {node: replace(record, follow=("new",), revision=3) for node, record in fleet([30, 30]).items()}
+    for liar in sorted(nodes)[-8:]:
+        told = nodes | {liar: replace(nodes[liar], follow=("*",), addresses=(), revision=2)}
+        hosts = {node for node, record in told.items() if record.addresses}
+        carriers = {me for me in hosts if streams_to_carry(told, me, set(), [liar], hosts, ["old"])}
+        assert carriers == {min(wanted_links(told, liar, set()) & hosts)}
+
+
 def test_a_node_that_nobody_heard_of_yet_wants_everyone():
     nodes = fleet([60])
     assert wanted_links(nodes, digest(b"new"), frozenset()) == set(nodes)
