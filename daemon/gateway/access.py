@@ -16,13 +16,13 @@ from aiohttp.typedefs import Handler, Middleware
 from ..config.schema import Gateway
 from ..config.units import format_address
 from ..errors import ConfigError, reason
-from .errors import RAN_HEADER, GatewayError, UnauthorizedError, WeightVersionNotReadyError
+from .errors import RAN_HEADER, GatewayError, UnauthorizedError, UpdatePendingError, WeightVersionNotReadyError
 
 TOKEN_VARIABLE: Final = "PATCHSWARM_GATEWAY_TOKEN"  # noqa: S105 -- its name
 ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
 """Set by a router that tries a request this many times. Each attempt gets that share of the wait, and fails as 503."""
 STATUS_HEADER: Final = "X-Patchswarm-Status"
-"""The status that a retryable one replaced."""
+"""The true status of a refusal that came after a wait, which a retryable one may have replaced."""
 ID_HEADER: Final = "X-Patchswarm-Gateway-Id"
 """In the answer to /health: the ID under which the fleet lists this gateway."""
 STREAM_HEADER: Final = "X-Patchswarm-Stream"
@@ -101,12 +101,12 @@ class Access:
                 return await handler(request)
             except GatewayError as error:
                 status, headers = error.status, error.headers
-                if isinstance(error, WeightVersionNotReadyError):
-                    status = 503 if attempts(request) > 1 else self.not_ready_status
+                if isinstance(error, WeightVersionNotReadyError | UpdatePendingError):
+                    status = 503 if status == 503 or attempts(request) > 1 else self.not_ready_status
                     headers[STATUS_HEADER] = str(error.status)
                 if status == 503 and ADAPTER_STREAM in request and RAN_HEADER not in headers:
                     status, headers[UNREADY_HEADER] = 307, request[ADAPTER_STREAM]
-                if status == error.status:
+                if status == error.status and not isinstance(error, UpdatePendingError):
                     raise
                 return web.json_response(error.body, status=status, headers=headers)
 

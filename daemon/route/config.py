@@ -95,7 +95,7 @@ ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
 """Holds the socket address of the frontend `attempts`, in hexadecimal."""
 FLOOR_VARIABLE: Final = "proc.ps_floor"
 UNEVEN_VARIABLE: Final = "proc.ps_uneven"
-"""Is 1 while a gateway in the list refuses one of its streams."""
+"""Is 1 while a gateway in the list refuses a stream that another one serves."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -106,6 +106,8 @@ _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
 _CHECK_TIMEOUT_S: Final = 30
+_BLIND: Final = 3
+"""How many attempts a request makes before a refusal of its stream sends it to `placement`."""
 _MEASURE: Final = """\
     http-request set-var(req.size) req.hdrs,length
     http-request set-var(req.size) url,length,add(req.size)
@@ -140,22 +142,25 @@ _PLACING: Final = f"""\
     http-request set-header {BOUND_HEADER} true if asks
     http-request set-var(txn.asks) bool(true) if has_api unplaced bound
     # While few gateways refuse a stream, the next ones in turn serve it.
-    http-request set-var(txn.asks) bool(true) if has_api unplaced refused {{ var(txn.attempts) -m int ge 3 }}
+    http-request set-var(txn.asks) bool(true) if has_api unplaced refused {{ var(txn.attempts) -m int ge {_BLIND} }}
     http-request set-header {PLACE_HEADER} "%[var(txn.attempts)] %[var(txn.stream)] %[sc_get_gpt(2,0)]" if asks
+    http-request set-header {FLOOR_HEADER} %[var({FLOOR_VARIABLE})] if refused
+    # The attempts that are left share the wait for a version or for an update.
+    http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS - _BLIND} if refused repeated pinned
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS - 1} if bound repeated !unplaced
     http-request set-var(txn.owned) bool(true) if pinned {{ sc_get_gpt(3,0) gt 0 }}
     acl owned var(txn.owned) -m found
     http-request del-header {BOUND_HEADER} unless asks || owned
     http-request set-header {ATTEMPT_HEADER} first if !unplaced !pinned {{ var(txn.attempts) -m int eq 1 }}
     http-request set-var(txn.slot) var(txn.place) if pinned
-    # A place holds for one attempt, or while the owner of the stored state waits for a version.
+    # A place holds for one attempt, or while the request waits there.
     http-request sc-set-gpt(0,0) 0 if pinned
     http-request sc-set-gpt(0,0) {ANYWHERE} if asks
     http-response sc-set-gpt(0,0) 0 if asks
     http-response sc-set-gpt(0,0) res.hdr_val({PLACE_HEADER}) if asks {{ res.hdr({PLACE_HEADER}) -m found }}
     http-response sc-set-gpt(3,0) res.hdr_cnt({BOUND_HEADER}) if asks
     acl at_place srv_id,sub(txn.place) eq 0
-    http-response sc-set-gpt(0,0) var(txn.place) if owned at_place {{ res.hdr({STATUS_HEADER}) -m found }}
+    http-response sc-set-gpt(0,0) var(txn.place) if pinned at_place {{ res.hdr({STATUS_HEADER}) -m found }}
     http-response set-status 503 if owned !at_place {{ status 400:404 }}
     acl unready res.hdr({UNREADY_HEADER}) -m found
     http-response sc-set-gpt(1,0) res.hdr({UNREADY_HEADER}),crc32 if unready !{{ res.hdr({STATUS_HEADER}) -m found }}

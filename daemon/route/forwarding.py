@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import IO, Final
 
 import aiohttp
+import msgspec
 import yarl
 from aiohttp import web
 from multidict import CIMultiDict
@@ -20,13 +21,20 @@ from ..errors import reason
 from ..gateway.access import BOUND_HEADER, UNREADY_HEADER
 from ..gateway.errors import GatewayError
 from ..gateway.proxy.request import HOP_HEADERS, ProxiedRequest
+from ..gateway.proxy.request_body import parse_body
+from ..gateway.response_stamp import Members
 from ..tunnel.answers import FROZEN_S
 from .config import ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER, SMALL_BUFFER_BYTES
 from .fan_out import FanOut, NoGatewayError, Target, client_session
 from .haproxy import server_name
 from .workers import Worker
 
+MAX_HELD_BYTES: Final = 4 * 1024**3
+"""For all bodies together. A small one is held even beyond it, because HAProxy limits their number."""
 _MAX_BODY_BYTES: Final = 1024**3
+_PARSED_BYTES: Final = 16 * 1024**2
+"""A larger body must be strict JSON, because the lenient reader takes a multiple of its size."""
+_FIELD_BYTES: Final = 4096
 _LOOK_S: Final = 2.0
 _NOT_PASSED: Final = HOP_HEADERS | {"location", PLACE_HEADER.lower(), BOUND_HEADER.lower()}
 
@@ -47,6 +55,13 @@ class RequestNotHeldError(GatewayError):
     retry_after_s = 1
 
 
+class _Fields(msgspec.Struct):
+    previous_response_id: msgspec.Raw = msgspec.Raw()
+    session_id: msgspec.Raw = msgspec.Raw()
+    session_params: msgspec.Raw = msgspec.Raw()
+    weight_version: msgspec.Raw = msgspec.Raw()
+
+
 class HeldRequest:
     """A request whose body has arrived. It can be sent again after a response that has UNREADY_HEADER."""
 
@@ -60,10 +75,19 @@ class HeldRequest:
         if self._size_bytes:
             self.headers["Content-Length"] = str(self._size_bytes)
 
-    def read(self) -> bytes:
-        """Return the body."""
+    def fields(self) -> Members:
+        """Return the members of the body that decide where it goes. A malformed one has none."""
         self._body.seek(0)
-        return self._body.read()
+        data = self._body.read()
+        try:
+            if len(data) > _PARSED_BYTES:
+                body = msgspec.structs.asdict(msgspec.json.decode(data, type=_Fields))
+            else:
+                body = parse_body(data, strict=True) or {}
+        except (GatewayError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return {}
+        names = _Fields.__struct_fields__
+        return {name: body[name].copy() for name in names if 0 < len(body.get(name, b"")) <= _FIELD_BYTES}
 
     async def through_haproxy(self, entrance: str) -> web.StreamResponse:
         """Make one attempt, which HAProxy balances and queues. Raises GatewayError."""
@@ -131,17 +155,34 @@ class HeldRequest:
         return response
 
 
-@contextlib.asynccontextmanager
-async def held(request: web.Request) -> AsyncIterator[HeldRequest]:
-    """Receive a request's body, into a file if it is large. Raises RequestNotHeldError, or answers 413."""
-    with tempfile.SpooledTemporaryFile(SMALL_BUFFER_BYTES, buffering=0) as body:
-        async for chunk in request.content.iter_any():
-            if (size_bytes := body.tell() + len(chunk)) > _MAX_BODY_BYTES:
-                raise web.HTTPRequestEntityTooLarge(_MAX_BODY_BYTES, size_bytes)
-            try:
-                body.write(chunk)
-            except OSError as error:
-                raise RequestNotHeldError(f"the router cannot hold this request: {reason(error)}") from None
-            if body.seek(0, os.SEEK_END) < size_bytes:
-                raise RequestNotHeldError("the router cannot hold this request: the disk is full")
-        yield HeldRequest(request, body)
+class Spool:
+    """Keeps the bodies of the held requests."""
+
+    def __init__(self) -> None:
+        self._held_bytes = 0
+
+    @contextlib.asynccontextmanager
+    async def held(self, request: web.Request) -> AsyncIterator[HeldRequest]:
+        """Receive a request's body, into a file if it is large. Raises RequestNotHeldError, or answers 413."""
+        size_bytes = 0
+        try:
+            with tempfile.SpooledTemporaryFile(SMALL_BUFFER_BYTES, buffering=0) as body:
+                async for chunk in request.content.iter_any():
+                    size_bytes += len(chunk)
+                    self._held_bytes += len(chunk)
+                    self._append(body, chunk, size_bytes)
+                yield HeldRequest(request, body)
+        finally:
+            self._held_bytes -= size_bytes
+
+    def _append(self, body: IO[bytes], chunk: bytes, size_bytes: int) -> None:
+        if size_bytes > _MAX_BODY_BYTES:
+            raise web.HTTPRequestEntityTooLarge(_MAX_BODY_BYTES, size_bytes)
+        if size_bytes > SMALL_BUFFER_BYTES and self._held_bytes > MAX_HELD_BYTES:
+            raise RequestNotHeldError("the router holds too many large requests", remedy="try again")
+        try:
+            body.write(chunk)
+        except OSError as error:
+            raise RequestNotHeldError(f"the router cannot hold this request: {reason(error)}") from None
+        if body.seek(0, os.SEEK_END) < size_bytes:
+            raise RequestNotHeldError("the router cannot hold this request: the disk is full")

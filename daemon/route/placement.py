@@ -26,11 +26,11 @@ from ...protocol.ids import digest
 from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
 from ..gateway.drivers.base import member
 from ..gateway.errors import GatewayError, InvalidRequestError
-from ..gateway.proxy.request_body import parse_body
+from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
 from .config import ANYWHERE, ATTEMPTS, PLACE_HEADER
 from .fan_out import FanOut, NoGatewayError, Target
-from .forwarding import HeldRequest, held
+from .forwarding import HeldRequest, Spool
 from .haproxy import Haproxy, server_name
 from .outages import WAIT_S
 from .workers import Gateway, WorkerSelector
@@ -39,7 +39,12 @@ RETURN_S: Final = 5.0
 """How long a request waits for a gateway that the fleet does not list, as after a restart of it or of the router."""
 _POLL_S: Final = 0.25
 _ASK_S: Final = 5.0
+_VOTERS: Final = 3
+"""How many gateways a search asks first. It ends if they all refuse the client's credentials."""
 _SEARCH_WIDTH: Final = 32
+_LOOKUPS: Final = 256
+"""How many gateways all searches together ask at a time."""
+_HEALTH_BYTES: Final = 256 * 1024
 _SURVEY_S: Final = 1.0
 _SURVEYS_PER_S: Final = 100
 _SINGLE_S: Final = 30.0
@@ -70,13 +75,20 @@ class Placement:
         self._owners: dict[str, Gateway] = {}
         self._found: SessionTable[str] = SessionTable()
         """The gateways of the IDs that name none."""
+        self._spool = Spool()
+        self._lookups = asyncio.Semaphore(_LOOKUPS)
+        self._able: dict[int, tuple[str, dict[int, Gateway]]] = {}
+        """The results of `_find_able` since the last poll."""
 
     async def sync(self, router: Haproxy) -> None:
         """Tell HAProxy what follows from the last selection. Raises RouterError."""
+        self._able.clear()
         gateways = self._selector.gateways
         self._owners = {name: each for each in gateways for name in each.own_ids}
         self._router, self._entrance = router, await router.entrance()
-        is_uneven = any(each.is_kept or (each.listed and not all(each.streams.values())) for each in gateways)
+        states = {state for each in gateways if each.is_used for state in each.streams.items()}
+        states |= {(self._stream, each.listed) for each in gateways if each.is_used}
+        is_uneven = len(states) > len(dict(states))
         await router.separate_streams(self._selector.floor(), is_uneven=is_uneven)
 
     def extend(self, app: web.Application) -> None:
@@ -86,7 +98,7 @@ class Placement:
         async def place(request: web.Request, handler: Handler) -> web.StreamResponse:
             if PLACE_HEADER not in request.headers:
                 return await handler(request)
-            async with held(request) as waiting:
+            async with self._spool.held(request) as waiting:
                 return await self._place(waiting)
 
         async def lifetime(_app: web.Application) -> AsyncIterator[None]:
@@ -114,11 +126,11 @@ class Placement:
             return await self._forward(waiting, gateway)
         waiting.headers.popall(BOUND_HEADER, None)
         if is_repeated:
-            others = self._serving(stream_crc, refuser) if stream_crc else []
-            return _placed(self._server(others[0]) if others else ANYWHERE, {})
+            others = await self._until_served(waiting, stream_crc, refuser) if stream_crc else []
+            return _placed(next(filter(None, map(self._server, others)), ANYWHERE), {})
         response = await waiting.through_haproxy(self._entrance)
         if stream := response.headers.get(UNREADY_HEADER):
-            for gateway in self._serving(zlib.crc32(stream.encode(errors="replace")), 0)[: ATTEMPTS - 1]:
+            for gateway in self._serving(zlib.crc32(stream.encode(errors="replace")), 0):
                 response = await self._forward(waiting, gateway)
                 if UNREADY_HEADER not in response.headers:
                     break
@@ -155,7 +167,7 @@ class Placement:
             gateway = max(listed, key=lambda each: digest(f"{each.id} {name}".encode()), default=None)
         else:
             gateway = known
-        self._found.update(key, lambda _: gateway.id if gateway else "")
+        self._found.update(key, lambda owner: gateway.id if gateway else owner or "")
         return gateway
 
     async def _reach(self, owner: str, name: str, tunnel_s: float) -> Gateway:
@@ -176,45 +188,74 @@ class Placement:
         headers = {each: request.headers[each] for each in CREDENTIALS if each in request.headers}
         path, unanswered = f"/v1/responses/{quote(name, safe='')}", []
 
-        async def has(gateway: Gateway) -> bool:
+        async def ask(gateway: Gateway) -> int:
             with contextlib.suppress(aiohttp.ClientError, OSError):
                 if worker := gateway.worker:
-                    async with asyncio.timeout(_ASK_S), self._fan_out.open(worker, "GET", path, headers) as reply:
+                    async with (
+                        self._lookups,
+                        asyncio.timeout(_ASK_S),
+                        self._fan_out.open(worker, "GET", path, headers) as reply,
+                    ):
                         if reply.status not in {502, 503}:
-                            return reply.status == 200
+                            return reply.status
             unanswered.append(gateway)
-            return False
+            return 503
 
-        if likely and await has(likely):
+        if likely and await ask(likely) == 200:
             return likely
-        gateways = sorted(self._selector.gateways, key=lambda each: not each.working)
-        for start in range(0, len(gateways), _SEARCH_WIDTH):
-            batch = gateways[start : start + _SEARCH_WIDTH]
-            if True in (answers := await asyncio.gather(*map(has, batch))):
-                return batch[answers.index(True)]
+        gateways = sorted(self._selector.gateways, key=lambda each: (not each.working, random.random()))  # noqa: S311
+        width = _VOTERS
+        while gateways:
+            batch, gateways, width = gateways[:width], gateways[width:], _SEARCH_WIDTH
+            if 200 in (statuses := await asyncio.gather(*map(ask, batch))):
+                return batch[statuses.index(200)]
+            if sum(each in {401, 403} for each in statuses) >= max(_VOTERS, len(batch) / 2):
+                return None
         if any(map(self._server, unanswered)):
             raise NoGatewayError(f"a gateway that may have {name[:100]!r} did not answer")
         return None
 
     # -- streams ----------------------------------------------------------------------------------------------
 
+    async def _until_served(self, waiting: HeldRequest, stream_crc: int, refuser: int) -> list[Gateway]:
+        """Wait as long as a request asks to for gateways that serve its stream.
+
+        They refuse it at once, because they cannot know whether another one is ready.
+        """
+        found, until_s = self._serving(stream_crc, refuser), time.monotonic()
+        with contextlib.suppress(GatewayError):  # any gateway can refuse it
+            until_s += 0 if found else find_constraint(waiting.request, waiting.fields()).wait_s or 0
+        while not found and self._router and self._router.up_ids and (left_s := until_s - time.monotonic()) > 0:
+            await asyncio.sleep(min(left_s, _POLL_S))
+            found = self._serving(stream_crc, 0)
+        return found
+
     def _serving(self, stream_crc: int, refuser: int) -> list[Gateway]:
-        """Return the gateways that may serve a stream, in random order. HAProxy remembers only its name's CRC."""
+        """Return some gateways that may serve a stream, at random. HAProxy remembers only its name's CRC."""
+        if stream_crc not in self._able:
+            self._able[stream_crc] = self._find_able(stream_crc)
+        stream, able = self._able[stream_crc]
+        if (gateway := able.pop(refuser, None)) and stream in gateway.streams:
+            gateway.streams[stream] = False
+        return random.sample(list(able.values()), min(len(able), ATTEMPTS - 1))
+
+    def _find_able(self, stream_crc: int) -> tuple[str, dict[int, Gateway]]:
+        """Return a stream's name, and the gateways that may serve it by their servers' IDs."""
         up = {server: each for each in self._selector.gateways if (server := self._server(each))}
         names = {name for each in up.values() for name in each.streams}
         stream = next((each for each in names if zlib.crc32(each.encode()) == stream_crc), "")
-        if refuser in up and stream in up[refuser].streams:
-            up[refuser].streams[stream] = False
         if stream == self._stream:
-            found = [each for each in up.values() if each.listed and each.streams.get(stream, True)]
-        else:  # a gateway of an earlier release names no streams, and is up only if all are ready
-            found = [each for each in up.values() if each.streams.get(stream)]
-            found = found or [each for each in up.values() if not each.streams]
-        return random.sample(found, len(found))
+            return stream, {
+                server: each for server, each in up.items() if each.listed and each.streams.get(stream, True)
+            }
+        # A gateway of an earlier release names no streams, and is up only if all are ready.
+        found = {server: each for server, each in up.items() if each.streams.get(stream)}
+        return stream, found or {server: each for server, each in up.items() if not each.streams}
 
     async def _keep_surveying(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             while True:
+                self._able.clear()
                 now_s = time.monotonic()
                 due = [each for each in self._selector.gateways if each.paths and each.survey_due_s <= now_s]
                 due.sort(key=lambda each: each.survey_due_s)
@@ -232,7 +273,7 @@ class Placement:
                 async with asyncio.timeout(_ASK_S):
                     reply = await self._fan_out.check(Target(worker, False, None), {}, "?held=ok")
         if reply is not None:
-            health = reply.decode(_Health) or _Health()
+            health = (reply.decode(_Health) if len(reply.body) <= _HEALTH_BYTES else None) or _Health()
             gateway.streams, gateway.serves_any = health.adapter_streams, health.ready
         elif not gateway.is_used:  # no health check would find that its own address fails
             gateway.wants_tunnel = True
@@ -251,7 +292,7 @@ def _stored_name(waiting: HeldRequest) -> str:
     if path.startswith("/v1/responses/") and (name := path.split("/")[3]) not in {"compact", "input_tokens", "render"}:
         return name.encode(errors="replace").decode()
     try:
-        body = parse_body(waiting.read(), strict=False) or {}
+        body = waiting.fields()
         if path.startswith("/v1/responses"):
             found = member(body, "previous_response_id")
         elif path in {"/open_session", "/close_session"}:

@@ -1,10 +1,19 @@
 """Stored responses and one adapter's trouble, with a gateway or a router of 0.3.0."""
 
+import asyncio
+import subprocess
+
 import pytest
 from compat.test_control_rights import site, until_status  # noqa: F401
+from compat.test_rolling_upgrade import CURRENT
+from compat.test_serving_upgrade import Service
 from daemon.route.test_placement import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from daemon.single import head_of
-from support.released import FOURTH, released_command
+from local_fleet import free_port
+from support.released import FOURTH, THIRD, released_command
+
+from daemon.gateway import host
+from patchswarm.daemon.route import haproxy
 
 pytestmark = pytest.mark.extended
 
@@ -38,3 +47,31 @@ async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, s
     await fleet.client.wait_fleet("b", 1, timeout_s=20)
     assert await answers(router, "b") == {(troubled.url, "1"), (sound.url, "1")}
     assert await answers(router, "a") == {(sound.url, "2")}
+
+
+@pytest.mark.parametrize("release", [THIRD, FOURTH])
+async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, head, root, release):  # noqa: F811
+    troubled, sound = [await fleet.join(**ADAPTERS, wait_on_update_calls=True, grace_s=0) for _ in range(2)]
+    socket, listen = root / "admin.sock", f"127.0.0.1:{free_port()}"
+    line = ("route", "--stream", "b", "--home", head.home.root, "--haproxy-socket", socket)
+    printing = [*released_command(release), *line, "--listen", listen, "--print-config"]
+    config = await asyncio.to_thread(subprocess.check_output, printing, text=True)
+    await haproxy.Haproxy(socket, None, await site.enter(haproxy._process(socket, config))).wait_until_started()
+    service, router = Service(root / "route.log", *line), host.Gateway(f"http://{listen}", sound.session, None)
+    service.start(CURRENT)
+    try:
+        await until_status(router, 200, "/v1/completions", {"model": "b"})
+        troubled.engine.refused.add("a")
+        await fleet.publish("a", 2)
+        await until_unready(troubled, "a")
+        await sound.until(lambda status: status.ready and status.streams[0].applied.version == 2)
+        await fleet.client.wait_fleet("b", 1, timeout_s=20)
+        assert await answers(router, "b") == {(troubled.url, "1"), (sound.url, "1")}
+        assert await answers(router, "a") == {(sound.url, "2")}
+        await sound.engine.allow(0)
+        running = asyncio.create_task(router.ask("/v1/completions", {"model": "a", "prompt": "hi", "max_tokens": 2}))
+        await sound.engine.until(lambda: sound.engine.running)
+        await sound.stop()
+        assert (await running).status == 503, "neither a partial result nor the status of an unready adapter"
+    finally:
+        await asyncio.to_thread(service.stop)

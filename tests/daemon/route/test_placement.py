@@ -18,8 +18,9 @@ from local_fleet import free_port
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
+from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.version_policy import Staleness
-from patchswarm.daemon.route import fan_out, haproxy, placement
+from patchswarm.daemon.route import fan_out, forwarding, haproxy, placement
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -301,3 +302,73 @@ async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     await fleet.publish("later", 1)
     await fleet.client.wait_fleet("later", 1, hosts=1, timeout_s=20)
     assert {version for _, version in await answers(router, "later")} == {"1"}
+
+
+@pytest.mark.parametrize("routed", ["qwen", "later"])
+async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, routed):
+    troubled, sound = [await fleet.join(adapters={"later": "later"}) for _ in range(2)]
+    troubled.engine.refused.add("later")
+    router = await fleet.router(routed)
+    await until(lambda: [each.streams for each in router.selector.gateways] == [{"later": False}] * 2)
+    await router.using(2, kept=2 * (routed == "later"))
+    assert await router.haproxy._variable(haproxy.UNEVEN_VARIABLE) == "0", "no host is better than another"
+
+    def ask(wait_s, size=1):
+        return complete(router, model="later", prompt="x" * size, weight_version={"min_version": 1, "wait_s": wait_s})
+
+    early = asyncio.gather(*(ask(3000, size) for size in SIZES[:2]))
+    refused = await ask(0.5)
+    assert (refused.status, b"no weights confirmed yet" in refused.body) == (503, True)
+    await fleet.publish("later", 1)
+    for each in [*await early, *[await ask(3000) for _ in range(4)]]:
+        assert (each.status, f"http://{each.headers['X-Patchswarm-Gateway']}") == (200, sound.url)
+
+
+@pytest.mark.parametrize("case", ["plain", "follow-up", "beside a failed host"])
+async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet, case):
+    busy, router = await fleet.join(**ADAPTERS, drain_s=3), await fleet.router("b")
+    if has_other := case == "beside a failed host":
+        (other := await fleet.join(**ADAPTERS)).engine.refused.add("a")
+    await busy.until(lambda status: status.ready)
+    await router.using(1 + has_other)
+    began = await respond(busy, model="a") if case == "follow-up" else None
+    await busy.engine.allow(0)
+    running = asyncio.create_task(complete(busy, model="a"))
+    await busy.engine.until(lambda: busy.engine.running)
+    await fleet.publish("a", 2)
+    await until(lambda: busy.updater.gate.updates)
+    if has_other:
+        await until_unready(other, "a")
+    assert (await respond(router, began, model="a"))["weight_version"] == "2"
+    assert (await running).status == 503
+
+
+async def test_a_client_without_the_token_starts_no_search_of_the_fleet(fleet, monkeypatch):
+    token, asked, send = "t" * 16, [], fan_out.FanOut.open
+    hosts, router = [await fleet.join(access=Access(token=token)) for _ in range(5)], await fleet.router()
+    await router.using(5)
+    monkeypatch.setattr(fan_out.FanOut, "open", lambda *args: asked.append(args[3]) or send(*args))
+    assert (await router.ask("/v1/responses/resp_x")).status == 401
+    assert asked.count("/v1/responses/resp_x") == 3
+    for number, each in enumerate(hosts):
+        each.engine.stored.add(f"resp_{number}")
+        found = await router.ask(f"/v1/responses/resp_{number}", headers={"X-Api-Key": token})
+        assert found.json()["host"] == each.engine.port
+
+
+async def test_the_held_bodies_have_a_common_limit(fleet, monkeypatch):
+    monkeypatch.setattr(forwarding, "MAX_HELD_BYTES", 2_000_000)
+    monkeypatch.setattr(forwarding, "_PARSED_BYTES", 1000)
+    owner, _, router = await fleet.join(), await fleet.join(), await fleet.router()
+    await router.using(2)
+    began = await respond(owner)
+    await owner.engine.allow(0)
+    running = asyncio.create_task(respond(router, began, max(SIZES), stream=True))
+    await owner.engine.until(lambda: owner.engine.running)
+    packed = gzip.compress(json.dumps({"input": "x" * max(SIZES)}).encode())
+    refused = await router.ask("/v1/responses", data=packed, headers={"Content-Encoding": "gzip"})
+    assert (refused.status, refused.json()["error"]["type"]) == (503, "RequestNotHeld")
+    assert (await respond(router, began))["host"] == owner.engine.port
+    await owner.engine.allow(None)
+    for answer in await running, *[await respond(router, began, max(SIZES)) for _ in range(2)]:
+        assert answer["host"] == owner.engine.port
