@@ -303,7 +303,7 @@ ALIASES: Final = {
     ),
     "daemon.local.gateway.proxy": _to("daemon.gateway.proxy.proxy", "daemon.compat.gateway"),
     "daemon.local.gateway.run": _to("daemon.gateway.main"),
-    "daemon.local.gateway.server": _to("daemon.gateway.server"),
+    "daemon.local.gateway.server": _to("daemon.gateway.server", "daemon.gateway.proxy.request_body"),
     "daemon.local.gateway.stamp": _to("daemon.gateway.response_stamp"),
     "daemon.local.gateway.states": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.local.gateway.status": _to("daemon.gateway.status"),
@@ -588,6 +588,7 @@ ALIASES: Final = {
     "daemon.gateway.request": _to("daemon.gateway.proxy.request"),
     "daemon.gateway.request_body": _to("daemon.gateway.proxy.request_body"),
     "daemon.gateway.response_stamp": _to("daemon.compat.gateway"),
+    "daemon.gateway.server": _to("daemon.gateway.proxy.request_body"),
     "daemon.gateway.state_machine": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.gateway.update_calls": _to("daemon.gateway.proxy.update_calls"),
     "daemon.gateway.updater": _to(
