@@ -411,10 +411,6 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     heads: list[PeerHead] = []
     online: bool = True
     """False once the node has announced a shutdown or has become unreachable."""
-    invite: str = ""
-    """The ID of the invite that it has enrolled with. It is empty once its certificate has been renewed."""
-    enrolled_at: int | None = None
-    """The Unix time of that enrollment. It is too early if the issuing key had less than 90 days left."""
 
 
 class PeerList(msgspec.Struct, frozen=True):

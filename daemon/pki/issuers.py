@@ -25,7 +25,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign, verify
 from ..config.units import parse_address
 from ..errors import DaemonError
-from . import ca, invites
+from . import invites
 from .identity import Identity
 
 COUNT_EVERY_S: Final = 5.0
@@ -140,17 +140,7 @@ class ClusterView:
 
 def invite_of(membership: bytes) -> bytes:
     """Return the invite ID in a verified membership; empty after a renewal or from an older issuer."""
-    return _opened(membership).invite
-
-
-def enrolled_at(membership: bytes) -> int | None:
-    """Return the earliest Unix time at which a verified membership can have used its invite, if it names one."""
-    said = _opened(membership)
-    return said.not_after - int(ca.NODE_VALIDITY.total_seconds()) if said.invite else None
-
-
-def _opened(membership: bytes) -> Membership | IssuedMembership:
     try:
-        return peek(membership, Membership)
+        return peek(membership, Membership).invite
     except ProtocolError:  # the third field is a signed Issuer, which is longer than any invite ID
-        return peek(membership, IssuedMembership)
+        return peek(membership, IssuedMembership).invite

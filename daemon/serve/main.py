@@ -30,9 +30,9 @@ from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon
 from .engine import EngineSettings, EngineSupervisor, reserve_port
 from .engine_command import HOST
 from .nodes.credentials import Credentials
+from .nodes.group_token import GroupToken
 from .nodes.leader import Leader
 from .nodes.member import MemberNode
-from .nodes.ranks import GroupKey, Ranks
 from .older_copy import OlderCopy
 from .processes import Processes
 from .weights import Bars
@@ -50,8 +50,7 @@ class GroupSettings:
     credentials: Credentials
     settings: Mapping[str, str]
     """What must be equal on all nodes, by the name under which the user sets it."""
-    key: GroupKey
-    site: str
+    token: GroupToken
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,10 +95,7 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
         shared.put(links.SOCKET, Path(config.socket or ""))
         config = replace(config, links=shared)
         if placement.rank == 0:
-            file = folder.with_name(f".{config.stream}.{group.port}.ranks")
-            ranks = Ranks(group.key, group.credentials.invite, group.site, file)
-            leader = Leader(placement, group.settings, group.credentials, shared, client, config.grace_s, ranks)
-            host.own(ranks.keep_saved())
+            leader = Leader(placement, group.settings, group.credentials, shared, client, config.grace_s, group.token)
             for seat in leader.seats:
                 host.own(seat.watch())
             config = replace(config, members=leader.seats, member_tls=group.credentials.client)
@@ -107,7 +103,7 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
         else:
             command, tell = settings.engine.command, host.manager.status
             copy = await stack.enter_async_context(OlderCopy(host.processes, client, config.stream, folder, _log.info))
-            proof = group.key.proof(group.credentials.node)
+            proof = group.token.proof(group.credentials.node)
             member = MemberNode(
                 command, group.settings, group.credentials, shared, client, group.port, tell, copy, proof
             )

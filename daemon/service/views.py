@@ -9,7 +9,6 @@ from ...protocol.wire.manifest import Manifest, NodeRecord
 from ...storage.slots.manager import Lease, Slot
 from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, StreamFiles, VersionInfo
 from ..net.driver import SwarmDriver
-from ..pki.issuers import enrolled_at, invite_of
 from ..publish.version_encoder import Published
 from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
@@ -129,8 +128,6 @@ def _peer_status(driver: SwarmDriver, node: bytes, record: NodeRecord, link: Pee
         addresses=list(record.addresses),
         connected=link is not None,
         online=driver.swarm.presence.is_online(node),
-        invite=invite_of(record.membership).hex(),
-        enrolled_at=enrolled_at(record.membership),
         rtt_ms=link.path.srtt_s * 1e3 if link and link.path.srtt_s is not None else None,
         up_bytes_per_s=peer.upload.rate(time.monotonic()) if peer else 0.0,
         down_bytes_per_s=link.path.goodput if link else 0.0,

@@ -35,6 +35,7 @@ class Engine:
         cores = sorted(os.sched_getaffinity(0))
         environment |= {
             "PATCHSWARM_JOIN_TOKEN": self.token,
+            "PATCHSWARM_GROUP_TOKEN": "the nodes of this engine",
             "XDG_CACHE_HOME": str(self.root / host.name / "cache"),
             "GLOO_SOCKET_IFNAME": hosts.DEVICE,
             "VLLM_HOST_IP": host.address,

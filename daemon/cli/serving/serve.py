@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ...gateway.server import GatewayConfig
     from ...serve.engine_command import EngineCommand
     from ...serve.main import GroupSettings
-    from ...serve.nodes.ranks import GroupKey
+    from ...serve.nodes.group_token import GroupToken
 
 _JOIN_WAIT_S: Final = 120.0
 _HUNG_STALLS: Final = 12
@@ -152,7 +152,7 @@ def serve(
     from ...serve.base import parse as parse_base
     from ...serve.engine import EngineSettings
     from ...serve.engine_command import HOST, EngineCommand
-    from ...serve.nodes.ranks import GroupKey
+    from ...serve.nodes.group_token import GroupToken
     from ...telemetry import logs
 
     if not gateway_listen:
@@ -188,8 +188,7 @@ def serve(
                 f"{home.root}: the nodes of an engine need a home whose keys they can read",
                 remedy="give --join TOKEN, or run as the home's owner",
             )
-    token = setup.read_token(token) if token and not home.is_initialised() else token
-    key = GroupKey.of(token, has_joined=home.is_initialised()) if nodes.count > 1 else None
+    group_token = GroupToken.from_environment() if nodes.count > 1 else None
     logs.configure(config.log.level, "json" if as_json else config.log.format)
     _report_support(command)
 
@@ -197,7 +196,7 @@ def serve(
         _check_joined(home, config, token, joining)
     elif token:
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
-        _join(home, token, socket, joining, early.streams, as_json=as_json)
+        _join(home, setup.read_token(token), socket, joining, early.streams, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
         raise HomeError(f"{home.root}: this host has not joined", remedy="give --join TOKEN, or $PATCHSWARM_JOIN_TOKEN")
@@ -222,7 +221,7 @@ def serve(
             ),
             bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
             as_json=as_json,
-            group=_group(home, config, settings, nodes.count, group_port, key) if key else None,
+            group=_group(home, config, settings, nodes.count, group_port, group_token) if group_token else None,
         )
     )
 
@@ -230,13 +229,15 @@ def serve(
 serve.params += [*_JOIN, *_GATEWAY]
 
 
-def _group(home: Home, config: Config, gateway: GatewayConfig, count: int, port: int, key: GroupKey) -> GroupSettings:
+def _group(
+    home: Home, config: Config, gateway: GatewayConfig, count: int, port: int, token: GroupToken
+) -> GroupSettings:
     from ...serve.main import GroupSettings
     from ...serve.nodes.credentials import Credentials
 
     equal = {"--stream": gateway.stream, "--engine": gateway.engine, "--nnodes": str(count)}
     equal["storage.rebuild"] = config.storage.rebuild
-    return GroupSettings(port=port, credentials=Credentials(home), settings=equal, key=key, site=config.node.site)
+    return GroupSettings(port=port, credentials=Credentials(home), settings=equal, token=token)
 
 
 def _report_support(command: EngineCommand) -> None:

@@ -8,7 +8,6 @@ import ssl
 from ...config.home import Home
 from ...pki import ca, tls
 from ...pki.identity import NODE_CERTIFICATE, NODE_KEY, Identity
-from ...pki.issuers import invite_of
 
 
 class Credentials:
@@ -19,7 +18,6 @@ class Credentials:
         self.server, self.client = own.server_tls(), own.client_tls()
         self.server.verify_mode = ssl.CERT_REQUIRED
         self.node = own.node_id.hex()
-        self.invite = invite_of(own.membership).hex()
         self._files = own.keys / NODE_CERTIFICATE, own.keys / NODE_KEY
         self._loaded_ns = 0
 

@@ -39,8 +39,8 @@ from ..other_nodes import FOLDER, NodeEnd, OtherNodes
 from ..placement import Placement
 from ..processes import Process, describe_exit
 from .credentials import Credentials, node_of
+from .group_token import REMEDY, GroupToken
 from .messages import MAX_TEXT, PATH, REPORT_S, SILENT_S, Order, Refusal, Report
-from .ranks import Ranks
 from .roster import Roster
 
 _log: Final = structlog.get_logger(__name__)
@@ -163,9 +163,9 @@ class Leader(OtherNodes):
         links: Links,
         client: AsyncClient,
         grace_s: float,
-        ranks: Ranks,
+        token: GroupToken,
     ) -> None:
-        self._ranks = ranks
+        self._token = token
         self.seats = tuple(Seat(rank) for rank in range(1, placement.count))
         self._placement, self._settings, self._credentials = placement, settings, credentials
         self._links, self._roster, self._grace_s = links, Roster(client, credentials.node), grace_s
@@ -177,6 +177,8 @@ class Leader(OtherNodes):
     @contextlib.asynccontextmanager
     async def leading(self, port: int, updater: Updater) -> AsyncIterator[None]:
         """Take the members' reports on a port. Raises InUseError."""
+        if not self._token.secret:
+            _log.warning("any member that reaches --group-port can take a vacant rank", port=port, remedy=REMEDY)
         self._updater = updater
         updater.notes.append(self._laggard)
         app = web.Application(client_max_size=_BODY_BYTES)
@@ -206,10 +208,8 @@ class Leader(OtherNodes):
 
     def _admit(self, node: str, report: Report, address: str) -> Order | Refusal:
         seat = next((each for each in self.seats if each.rank == report.rank), None)
-        is_known = node == self._credentials.node or (seat is not None and node == seat.node)
-        peer = self._roster.peers.get(node)
-        if not (is_known or (peer and self._ranks.admits(peer, report.rank, report.proof))):
-            return Refusal(f"nothing shows that this node belongs to its engine; {self._ranks.remedy}")
+        if not self._token.admits(node, report.proof):
+            return Refusal(f"this node does not have its group token; {REMEDY}")
         for name, own in self._settings.items():
             if (theirs := report.settings.get(name, own)) != own:
                 reason = f"has {name} {theirs}, but node 0 has {own}"
@@ -222,8 +222,6 @@ class Leader(OtherNodes):
         if not seat.is_open_to(node, report):
             return Refusal(f"{seat.name} has this --node-rank")
         seat.hear(node, report, address)
-        if not report.leaving:  # its replacement may enroll meanwhile
-            self._ranks.held(seat.rank, node, time.time())
         order = self._order if self._lives.get(seat.rank) == report.life else Order()
         seat.ordered = order.start
         return msgspec.structs.replace(order, served=self.served)

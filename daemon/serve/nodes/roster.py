@@ -10,7 +10,6 @@ from typing import Final
 
 from ...client.aio_client import AsyncClient
 from ...client.errors import LocalError
-from ...client.schemas import PeerStatus
 
 _KNOWN_S: Final = 30.0
 """How long a revocation may go unnoticed."""
@@ -23,7 +22,6 @@ class Roster:
 
     def __init__(self, client: AsyncClient, own: str) -> None:
         self._client, self._own = client, own
-        self.peers: dict[str, PeerStatus] = {}
         self._members = {own}
         self._former: set[str] = set()
         """The nodes that were removed last."""
@@ -35,8 +33,7 @@ class Roster:
             self._asked_s = time.monotonic()
             with contextlib.suppress(LocalError, TimeoutError):
                 async with asyncio.timeout(_ASK_S):  # a daemon that hangs must not pass for a node that is gone
-                    self.peers = {peer.node: peer for peer in await self._client.peers()}
-                members = {self._own, *self.peers}
+                    members = {self._own, *(peer.node for peer in await self._client.peers())}
                 self._former, self._members = self._members - members or self._former, members
         return node in self._members
 

@@ -4,8 +4,8 @@
 # The token is not in this file. Each new home spends one use of it. On the head: patchswarm invite --uses 100 --ttl 30d,
 # and then
 #     kubectl create secret generic patchswarm-join --from-literal=token=TOKEN
-# If other hosts have that token too, keep them from taking a rank of this engine:
-#     kubectl create secret generic patchswarm-group --from-literal=token="$(openssl rand -hex 16)"
+# Each engine also gets a token of its own. Without it, only the NetworkPolicy keeps other members from its ranks.
+#     openssl rand -hex 16 | kubectl create secret generic patchswarm-group --from-file=token=/dev/stdin
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import ssl
+from pathlib import Path
 from types import SimpleNamespace
 
 import aiohttp
@@ -26,13 +27,16 @@ from patchswarm.daemon.gateway.update import links
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
+from patchswarm.daemon.serve.nodes.group_token import VARIABLE, GroupToken
 from patchswarm.daemon.serve.nodes.leader import Leader
 from patchswarm.daemon.serve.nodes.messages import PATH, Order, Report
-from patchswarm.daemon.serve.nodes.ranks import VARIABLE, GroupKey, Ranks
 from patchswarm.daemon.serve.other_nodes import NodeEnd
 from patchswarm.daemon.serve.placement import Placement
 
 from .test_command import REQUEST, events, generated, publish
+
+SECRET = "the-nodes-of-this-engine"
+OPEN = "can take a vacant rank"
 
 
 def invite(head, uses=1):
@@ -45,11 +49,13 @@ def node(head, root):
     token = invite(head, 8)
     port, engines = free_port(), stand_in_engine.install(root / "env")
 
-    def start(rank, *more, name=None, engine=(), token=token, **how):
+    def start(rank, *more, name=None, engine=(), token=token, secret=SECRET, **how):
         line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", engines, "--home", root / (name or f"n{rank}")]
         line += ["--join", token, "--site", "b", "--listen", "", "--group-port", port, *more, "--"]
         line += ["--nnodes", "2", "--node-rank", rank, "--master-addr", "127.0.0.1", *engine]
-        return Serve(root, line, clean_environment() | {"HOME": str(root)}, **how)
+        return Serve(
+            root, line, clean_environment() | {"HOME": str(root)} | ({VARIABLE: secret} if secret else {}), **how
+        )
 
     start.port = port
     yield start
@@ -223,7 +229,7 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
             with pytest.raises(aiohttp.ClientError):
                 await post(context)
         status, reason = await post(head.identity.client_tls())
-        assert (status, "belongs to its engine" in reason) == (409, True)
+        assert (status, "group token" in reason) == (409, True)
         async with node(1, name="spare") as spare:
             await spare.until(lambda: "has this --node-rank" in spare.log)
         assert await generated(first) == (1, 1)
@@ -265,30 +271,37 @@ async def test_a_silent_node_makes_the_engine_unready_and_only_a_killed_one_stop
 
 
 @pytest.mark.extended
-async def test_a_vacant_rank_goes_to_a_replacement_and_not_to_another_member(head, root, node):
+async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, root, node):
     await publish(head, root, 1)
-    async with node(0) as first, node(1, name="other", token=invite(head)) as other:
-        await other.until(lambda: "start it with node 0's join token" in other.log)
-        async with node(1) as second:
+    async with node(0) as first, node(1, name="other", secret=None) as other:  # with the same site and join token
+        await other.until(lambda: "does not have its group token" in other.log)
+        async with node(1, token=invite(head)) as second:
             await first.serving(1)
             await second.until(lambda: weights(second) == [1])
-        await first.until(lambda: "is gone" in first.log)
-        async with node(1, name="new", token=invite(head)) as new:
-            await first.serving(1, starts=2)
-            await new.until(lambda: weights(new) == [1])
-            first.process.kill()
-            await first.ended()
-            async with node(0) as again:
-                await again.serving(1)
-                await new.until(lambda: weights(new) == [1, 1])
-        assert weights(other) == []
+            shown = [first.log, second.log, other.log, await fleet(head), str(await first.ask("/patchswarm/status"))]
+            for pid in *descendants(first.process.pid), *descendants(second.process.pid):
+                with contextlib.suppress(OSError):  # it has ended
+                    shown += [str(Path(f"/proc/{pid}/{name}").read_bytes()) for name in ("cmdline", "environ")]  # noqa: ASYNC240
+        assert not any(SECRET in text for text in shown)
+        assert (weights(other), OPEN in first.log) == ([], False)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("old", [0, 1])
-async def test_a_node_of_the_last_release_works_with_one_of_this(head, root, node, old):
+async def test_without_a_group_token_a_node_that_joined_earlier_gets_a_rank_and_node_0_warns(head, root, node):
     await publish(head, root, 1)
-    async with node(old, command=released_command(FOURTH)) as released, node(1 - old) as current:
+    async with node(1, secret=None, token=invite(head)) as second:
+        await second.until(lambda: "waiting for node 0" in second.log)
+        for name in "first", "replacement":
+            async with node(0, name=name, secret=None, token=invite(head, 2)) as first:
+                await first.serving(1)
+                assert (await generated(first), first.log.count(OPEN)) == ((1, 1), 1)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("old", "secret"), [(0, SECRET), (1, None)])
+async def test_a_node_of_the_last_release_works_with_one_of_this(head, root, node, old, secret):
+    await publish(head, root, 1)
+    async with node(old, command=released_command(FOURTH)) as released, node(1 - old, secret=secret) as current:
         first = current if old else released
         await first.serving(1)
         await publish(head, root, 2)
@@ -300,46 +313,25 @@ async def test_a_node_of_the_last_release_works_with_one_of_this(head, root, nod
         assert await generated(first) == (4, 4)
 
 
-def peer(node="n", site="b", invite="", enrolled_at=None):
-    return SimpleNamespace(node=node, site=site, invite=invite, enrolled_at=enrolled_at)
-
-
-@pytest.mark.parametrize("is_required", [False, True])
-def test_a_rank_needs_evidence_and_with_a_group_token_only_that_counts(root, is_required):
-    key = GroupKey(secret=b"s", is_required=is_required)
-    before = Ranks(key, "own", "b", root / "ranks")
-    before.held(1, "former", 100)
-    before.save()
-    ranks = Ranks(key, "own", "b", root / "ranks")
-    proofs = key.proof("n"), key.proof("former"), GroupKey(secret=b"t").proof("n"), ""
-    assert [ranks.admits(peer(), 1, proof) for proof in proofs] == [True, False, False, False]
-    for each, rank in (peer("former"), 1), (peer(invite="own"), 1), (peer(enrolled_at=101), 1), (peer(), 2):
-        assert ranks.admits(each, rank, "") != is_required
-    for each, rank in (peer(invite="x", enrolled_at=99), 1), (peer(site="c", enrolled_at=101), 1), (peer(site="c"), 2):
-        assert not ranks.admits(each, rank, "")
-
-
-@pytest.mark.parametrize(("uses", "has_joined", "admits"), [(2, False, False), (1, False, True), (2, True, True)])
-def test_the_first_claim_is_trusted_only_if_the_nodes_may_have_joined_one_by_one(root, uses, has_joined, admits):
-    token, file = invite(make_head(root / "head"), uses), root / "ranks"
-    Ranks(GroupKey.of(token, has_joined=has_joined), "", "b", file).save()
-    assert Ranks(GroupKey.of(token, has_joined=True), "", "b", file).admits(peer(), 1, "") == admits
-    file.write_text("{")
-    assert not Ranks(GroupKey(), "", "b", file).admits(peer(), 1, "")
+def test_a_proof_counts_only_for_its_own_node_and_token():
+    token = GroupToken(SECRET.encode())
+    proofs = token.proof("n"), token.proof("other"), GroupToken(b"other").proof("n"), ""
+    assert [token.admits("n", proof) for proof in proofs] == [True, False, False, False]
+    assert all(GroupToken().admits("n", proof) for proof in proofs)
+    assert SECRET not in repr(token) + token.proof("n")
 
 
 def test_a_group_token_must_not_be_short(monkeypatch):
     monkeypatch.setenv(VARIABLE, "x" * 16 + "\n")
-    assert GroupKey.of(None, has_joined=True) == GroupKey(secret=b"x" * 16, is_required=True)
+    assert GroupToken.from_environment() == GroupToken(b"x" * 16)
     monkeypatch.setenv(VARIABLE, "")
     with pytest.raises(BadInputError, match="fewer than 16"):
-        GroupKey.of(None, has_joined=True)
+        GroupToken.from_environment()
 
 
 @pytest.fixture
-def leader(root):
-    ranks = Ranks(GroupKey(), "", "b", root / "ranks")
-    return Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0, ranks)
+def leader():
+    return Leader(Placement(2, 0, "a"), {}, SimpleNamespace(node="own"), None, None, 0, GroupToken())
 
 
 async def test_a_node_that_has_given_up_its_part_ends_the_start(leader):

@@ -1,0 +1,41 @@
+"""Tell the nodes of an engine from the cluster's other members. Whoever has a rank can stop the engine.
+
+Only a secret can do that: a member chooses its own site, and a whole fleet may share one join token.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from dataclasses import dataclass, field
+from typing import Final
+
+from ...errors import BadInputError
+
+VARIABLE: Final = "PATCHSWARM_GROUP_TOKEN"
+REMEDY: Final = f"set ${VARIABLE} to the same random text on all nodes of this engine"
+_MIN_LENGTH: Final = 16
+
+
+@dataclass(frozen=True)
+class GroupToken:
+    """The secret of an engine's nodes. Without one, any member may take a vacant rank, as 0.3.0 documented."""
+
+    secret: bytes = field(default=b"", repr=False)
+
+    @classmethod
+    def from_environment(cls) -> GroupToken:
+        """Read the variable. Raises BadInputError."""
+        if (text := os.environ.get(VARIABLE)) is None:
+            return cls()
+        if len(text.strip()) < _MIN_LENGTH:
+            raise BadInputError(f"${VARIABLE} has fewer than {_MIN_LENGTH} characters", remedy=REMEDY)
+        return cls(os.fsencode(text.strip()))
+
+    def proof(self, node: str) -> str:
+        """Return what shows that a node has the secret, or "". TLS proves the node's ID, so no other can use it."""
+        return hmac.digest(self.secret, f"patchswarm rank 1\0{node}".encode(), "sha256").hex() if self.secret else ""
+
+    def admits(self, node: str, proof: str) -> bool:
+        """Return whether a member may have a rank."""
+        return not self.secret or hmac.compare_digest(proof, self.proof(node))
