@@ -30,9 +30,9 @@ _CHECKPOINT: Final = re.compile(
 )
 """Errors of vLLM, SGLang and transformers that are about a checkpoint's files."""
 _VALUES: Final = re.compile(
-    r"\b(nans?|inf)\b|non-?finite|not finite|device-side assert|out of range float", re.IGNORECASE
+    r"\bnans?\b|[ `']-?inf\b(?![-./]\w)|non-?finite|not finite|device-side assert|out of range float", re.IGNORECASE
 )
-"""Errors that the values of weights cause."""
+"""Errors that the values of weights cause. In the name of a host or folder, "inf" means inference."""
 _HOST: Final = re.compile(
     r"No (CUDA|HIP) GPUs|NVIDIA driver|CUDA driver|NVML|uncorrectable|busy or unavailable|invalid device ordinal"
     r"|Failed to infer device type|Free memory on device|out of memory|No space left|Address already in use"
@@ -193,6 +193,9 @@ class Starts:
             return True
         if failure.certain:
             return False
+        newer = self.failure
+        if newer and newer.suspects_values and failure.version.order < newer.version.order and not names_host:
+            return False  # weights overflow for some steps before they turn into NaN
         if self._started is None:
             return not (elsewhere.refused or _CHECKPOINT.search(failure.why))
         return self._is_like_started(failure) and (elsewhere.started or names_host)

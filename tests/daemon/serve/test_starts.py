@@ -100,6 +100,16 @@ def test_a_host_is_broken_if_a_start_on_the_same_version_or_the_error_shows_it(n
     assert starts.exhausted == blames_host
 
 
+def test_a_new_host_is_not_blamed_for_the_step_before_a_nan_but_for_the_rollback():
+    starts = Starts(1)
+    fail(starts, 3, "nan", "AssertionError", has_nan=True, elsewhere=Elsewhere(previous=V[2]))
+    assert starts.fallbacks() == [V[2]]
+    fail(starts, 2, "good", "AssertionError")
+    assert (starts.exhausted, starts.fallbacks()) == (False, [])
+    fail(starts, 4, "good", "AssertionError")
+    assert starts.exhausted
+
+
 def test_a_version_that_others_serve_gets_all_starts_before_a_fallback():
     starts = serving(1, 2, max_starts=4)
     for is_last in False, False, False, True:
@@ -131,6 +141,8 @@ def test_a_nan_sets_a_version_apart_from_its_rollback(tmp_path, dtype, nan, infi
     [
         ("RuntimeError: No CUDA GPUs are available", {}, True),
         ("AssertionError", {"elsewhere": Elsewhere(refused=True)}, False),
+        ("on node 1 (gpu-inf-3), it exited with code 1: OSError: /opt/inf/lib on inf-3", {}, True),
+        ("ValueError: the logits contain -inf.", {}, False),
         ("AssertionError", {"has_nan": True, "elsewhere": Elsewhere(served=True)}, False),
         ("RuntimeError: probability tensor contains either `inf`, `nan` or element < 0", {}, False),
         ("The checkpoint you are trying to load has model type `qwen9`", {}, False),

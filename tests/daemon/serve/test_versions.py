@@ -154,10 +154,11 @@ async def test_weights_that_load_but_fail_the_warm_up_are_outlasted_until_the_ro
 
 
 @pytest.mark.extended
-async def test_a_new_host_waits_for_the_rollback_of_diverged_weights(cluster):
+@pytest.mark.parametrize("before", [np.nan, 1e38])
+async def test_a_new_host_waits_for_the_rollback_of_diverged_weights(cluster, before):
     cluster.fail.write_text(json.dumps({"exit": 1, "error": "AssertionError", "weights": [1, 2]}))
-    for _ in range(2):
-        await cluster.publish(numbered=False, first=np.nan)
+    for value in before, np.nan:
+        await cluster.publish(numbered=False, first=value)
     async with cluster.serve("--max-starts", "1") as serve:
         await serve.until(lambda: "waiting for a newer version" in serve.log)
         await cluster.publish(numbered=False)
