@@ -137,7 +137,8 @@ class Seat(Member):
         while self.lacks((version.epoch, version.version)):
             self._news.clear()
             try:
-                await asyncio.wait_for(self._news.wait(), _QUIET_S)
+                async with asyncio.timeout(_QUIET_S):
+                    await self._news.wait()
             except TimeoutError:
                 raise GroupNotReadyError(f"{self.name} does not answer") from None
 

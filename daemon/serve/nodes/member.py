@@ -25,7 +25,7 @@ from ...errors import BadInputError, DaemonError, reason
 from ...gateway.access import Access
 from ...gateway.server import GatewayConfig, listening
 from ...gateway.update.links import Links
-from ...runtime.threads import finish
+from ...runtime.threads import finish, within
 from .. import model_folder
 from ..engine import STOP_S
 from ..engine_command import EngineCommand
@@ -166,8 +166,7 @@ class MemberNode:
                 self._tell(
                     self._problem or (running if self._state.running else "waiting for node 0 to start the engine")
                 )
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), REPORT_S)
+                await within(REPORT_S, self._changed.wait())
 
     async def _ask(self, session: aiohttp.ClientSession) -> Order | Refusal:
         try:
@@ -230,8 +229,7 @@ class MemberNode:
         """Have the leader drain the engine, and wait until this node's process has stopped."""
         self._update(leaving=True)
         self._changed.set()
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._idle.wait(), grace_s + _DRAINED_S)
+        await within(grace_s + _DRAINED_S, self._idle.wait())
         self._obey(Order())
         await self._idle.wait()
 
