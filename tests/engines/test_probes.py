@@ -3,11 +3,13 @@
 import asyncio
 import re
 
+import aiohttp
 import pytest
 from real_engines import models
 
-from patchswarm.daemon.engines.plugin_protocol import Continue, Inspect, Stage
-from patchswarm.daemon.gateway.drivers.base import EngineRefusedError, Load
+from patchswarm.daemon.engines import probe_log
+from patchswarm.daemon.engines.plugin_protocol import METHOD, Continue, Inspect, Stage
+from patchswarm.daemon.gateway.drivers.base import NO_PLUGIN, EngineRefusedError, Load
 from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.version_policy import Applied
@@ -56,3 +58,20 @@ async def test_polls_and_adapter_loads_may_run_beside_every_slice(rig, tmp_path,
         assert rig.gateway.status.stale_modules == []
         assert await rig.output(3) == rig.fresh
         await other.call("POST", "/v1" * (other.name == "vllm") + "/unload_lora_adapter", {"lora_name": "beside"})
+
+
+class TestWithoutThePlugin:
+    SETUPS = ("vllm-noplugin", "sglang-noplugin")
+
+    async def test_the_mark_changes_no_status_and_a_missing_plugin_is_no_failure(self, rig):
+        bodies = {"/collective_rpc": {"method": "__dir__"}, "/weights_checker": {"action": METHOD}}
+        for key in "wrong", KEY:
+            async with aiohttp.ClientSession(rig.engine.url, headers={"Authorization": f"Bearer {key}"}) as session:
+                for method, path in map(str.split, probe_log._ROUTES):
+                    statuses = []
+                    for each in path, probe_log.marked(method, path):
+                        async with session.request(method, each, json=bodies.get(path)) as response:
+                            statuses.append(response.status)
+                    assert statuses[0] == statuses[1] < 500, path
+        async with driver_of(rig, KEY) as driver:
+            assert await driver.probe_plugin() == NO_PLUGIN

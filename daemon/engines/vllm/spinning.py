@@ -16,6 +16,8 @@ from typing import Any
 
 _last_read: ContextVar[tuple[Any, float]] = ContextVar("last_read")
 """The condition of the queue that this thread has read last, and the time of the read before that one."""
+_is_timed: ContextVar[bool] = ContextVar("is_timed", default=False)
+"""Whether this release's sleeps can be shortened. If not, a dropped notification could stall it, so it must spin."""
 
 
 def extend_queues() -> None:
@@ -30,7 +32,8 @@ def extend_queues() -> None:
         return own_record_read(condition, *args, **kwargs)
 
     def wait(condition: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("timeout_ms") and (command_s := getattr(condition, "patchswarm_command_s", None)):
+        _is_timed.set(is_timed := isinstance(kwargs.get("timeout_ms"), int))
+        if is_timed and (command_s := getattr(condition, "patchswarm_command_s", None)):
             kwargs["timeout_ms"] = min(kwargs["timeout_ms"], 1 + int(1000 * (time.monotonic() - command_s)))
         return own_wait(condition, *args, **kwargs)
 
@@ -40,6 +43,8 @@ def extend_queues() -> None:
 
 def sleep_afterwards() -> None:
     """Take back the spinning that the current message has added. A worker inside the engine's core has no queue."""
-    if last_read := _last_read.get(None):
+    if _is_timed.get() and (last_read := _last_read.get(None)):
         condition, before_s = last_read
-        condition.last_read, condition.patchswarm_command_s = before_s, time.monotonic()
+        with contextlib.suppress(AttributeError):  # it would cost another release the whole plugin
+            condition.patchswarm_command_s = time.monotonic()
+            condition.last_read = before_s

@@ -76,3 +76,29 @@ def test_after_a_command_a_worker_spins_only_for_its_last_step_and_sleeps_ever_l
     for since_s, timeout_ms in (0, 1), (0.25, 251), (60, 5000):
         now_s = 20 + since_s
         assert condition.wait(timeout_ms=5000) == timeout_ms
+
+
+@pytest.mark.parametrize(
+    ("slots", "args", "kwargs"),
+    [("__dict__", (5000,), {}), ("__dict__", (), {"timeout_ms": None}), ("last_read", (), {"timeout_ms": 5000})],
+)
+def test_a_release_whose_sleeps_cannot_be_shortened_keeps_spinning(monkeypatch, slots, args, kwargs):
+    class SpinCondition:
+        __slots__ = (slots,)
+
+        def record_read(self):
+            self.last_read = 20
+
+        def wait(self, *args, **kwargs):
+            return args, kwargs
+
+    module = SimpleNamespace(SpinCondition=SpinCondition)
+    monkeypatch.setitem(sys.modules, "vllm.distributed.device_communicators.shm_broadcast", module)
+    spinning.extend_queues()
+    condition = SpinCondition()
+    condition.last_read = 10
+    for _ in range(2):
+        assert condition.wait(*args, **kwargs) == (args, kwargs)
+        condition.record_read()
+        spinning.sleep_afterwards()
+        assert condition.last_read == 20
