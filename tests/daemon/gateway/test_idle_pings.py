@@ -5,6 +5,9 @@ import asyncio
 import pytest
 from daemon.single import until
 
+from patchswarm.daemon.engines.plugin_protocol import Reply
+from patchswarm.daemon.gateway.core.events import Described
+from patchswarm.daemon.gateway.drivers.base import Condition
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.update.checks import monitor
 
@@ -55,3 +58,10 @@ async def test_the_workers_of_all_replicas_count_as_spinning(vllm):
     async with VllmEngine(vllm.url, load_timeout_s=60) as engine:
         await engine.probe_plugin()
         assert engine.spinners == 8
+
+
+async def test_with_the_plugin_pings_replace_the_polls_that_the_engine_lock_holds_up(gateway, vllm):
+    context, worker = gateway.updater.context, Reply(manifest=gateway.updater.state.model.applied.manifest)
+    async with context.engine_lock:
+        context.gate.dispatch(Described("vllm", Condition(workers=(worker,))))
+        await until(lambda: vllm.count("/collective_rpc") >= 3)

@@ -60,15 +60,15 @@ class EngineMonitor:
             await asyncio.sleep(max(self._context.watch_s, min(limits.stall_s, limits.load_s) / _PINGS))
             is_idle = not (gate.active or gate.admitted > admitted or gate.updates or limits.overdue)
             is_polled = self._state.workers and not self._context.engine_lock.locked()
-            if is_idle and not is_polled and time.monotonic() < reached_s + _REST * limits.stall_s * engine.spinners:
-                continue
-            admitted, reached_s = gate.admitted, time.monotonic()
-            if limits.overdue or not (is_polled or limits.loading_s or Fault.DOWN in self._state.faults):
-                try:
-                    await engine.ping()
-                except EngineError as error:  # a refusal is an answer too
-                    if isinstance(error, EngineGoneError):  # even in an update, whose resume a new process confirms
-                        gate.dispatch(Polled(reached_s, str(error)))
+            rests = min(engine.spinners, 1 / _PINGS) if self._state.workers else engine.spinners  # outlasts a poll
+            if is_polled or not is_idle or time.monotonic() >= reached_s + rests * _REST * limits.stall_s:
+                admitted, reached_s = gate.admitted, time.monotonic()
+                if limits.overdue or not (is_polled or limits.loading_s or Fault.DOWN in self._state.faults):
+                    try:
+                        await engine.ping()
+                    except EngineError as error:  # a refusal is an answer too
+                        if isinstance(error, EngineGoneError):  # even in an update, whose resume a new process confirms
+                            gate.dispatch(Polled(reached_s, str(error)))
 
     def mistrust(self, why: str) -> None:
         """Refuse requests until the engine has been checked again, after a wrong label or a broken connection."""
