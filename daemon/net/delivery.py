@@ -60,7 +60,7 @@ async def serve_http(
             accepting = await asyncio.get_running_loop().create_server(
                 server, sock=each, backlog=_BACKLOG, ssl=tls, ssl_shutdown_timeout=_TLS_CLOSE_S if tls else None
             )
-            stack.callback(accepting.close)
+            stack.push_async_callback(_close, accepting)
         yield delivered
 
 
@@ -80,6 +80,15 @@ async def until_tunneled(daemon: AsyncClient) -> None:
     with contextlib.suppress(LocalError, TimeoutError):
         while (await asyncio.wait_for(daemon.node(), _ANSWER_S)).draining_gateways:
             await _pause()
+
+
+async def _close(server: asyncio.AbstractServer) -> None:
+    """The standard loop leaks a connection that it has accepted in the turn before the close. uvloop does not."""
+    with contextlib.closing(server):
+        if isinstance(server, asyncio.Server):
+            for each in server.sockets:
+                server.get_loop().remove_reader(each)
+            await asyncio.sleep(0)
 
 
 async def _pause() -> None:
