@@ -108,7 +108,7 @@ BUGS = [
     (a_refused_adapter_cuts_all_requests, "isolation", 384),
     (an_update_waits_for_the_drain_of_another_stream, "isolation", 203),
     (all_hosts_reload_at_once, "turns", 255),
-    (weights_from_damaged_files_keep_their_label, "doubt", 2496),
+    (weights_from_damaged_files_keep_their_label, "doubt", 5946),
     (an_unkeyed_prefix_outlives_an_update, "prefix", 0),
     (an_update_ends_the_pause_of_somebody_else, "another's pause", 25747),
     (a_new_gateway_forgets_the_trainers_pause, "trainer's pause", 2342),

@@ -96,18 +96,16 @@ class Rank:
                 return self._stage(command)
             case plugin.Commit():
                 self._commit(command)
-            case plugin.Compare(path, name):
+            case plugin.Compare(path) | plugin.Verify(path):
                 if not self._calibrated:
                     raise RankError("the gateway has not loaded a version into this worker")
-                return self._compare(self.read(path), name, "files")
+                return self._compare(self.read(path), getattr(command, "name", ""), "files")
             case plugin.CompareSums():
                 if self.manifest != command.manifest or not self._relative:
                     raise RankError(f"the worker does not hold version {command.version}")
                 return self._compare(Weights(command.version), command.name, "sums")
             case plugin.Forget():
                 self.forget()
-            case _:
-                raise NotImplementedError(f"the modeled plugin has no command {command}")
         return None
 
     def _calibrate(self, *, sliced: bool) -> Reply | None:
@@ -156,7 +154,7 @@ class Rank:
         self._world.reached["delta with files" if stage.path else "delta without files"] += 1
 
     def _compare(self, expected: Weights, name: str, against: str) -> Reply:
-        if name != self._pass:
+        if name and name != self._pass:  # a named pass takes two slices
             self._pass = name
             return Reply(pending=True, compared=1, elements=2)
         if not self._differs(expected):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
+import traceback
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -51,9 +52,9 @@ def run_seed(seed: int) -> Outcome:
             failure = error
         except SpinError as error:
             failure = ViolationError("spin", str(error))
-        except Exception as error:
-            error.add_note(f"in seed {seed}")
-            raise
+        except Exception as error:  # in a callback or in a model; the other seeds go on
+            world.note("world", traceback.format_exc())
+            failure = ViolationError("crash", repr(error))
     return Outcome(
         seed=seed,
         rule=failure.rule if failure else "",
