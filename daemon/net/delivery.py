@@ -78,7 +78,10 @@ async def until_acknowledged(ports: Collection[int]) -> None:
 async def until_tunneled(daemon: AsyncClient) -> None:
     """Wait until the routers have the last responses of this host's stopped gateways, or the daemon is gone."""
     with contextlib.suppress(LocalError, TimeoutError):
-        while (await asyncio.wait_for(daemon.node(), _ANSWER_S)).draining_gateways:
+        while True:
+            async with asyncio.timeout(_ANSWER_S):
+                if not (await daemon.node()).draining_gateways:
+                    return
             await _pause()
 
 
