@@ -220,12 +220,15 @@ class Confirmed(Event, frozen=True):
     applied: Applied | None
     path: str | None = None
     by_delta: bool = False
+    repaired: bool = False
 
     def _apply(self, state: GatewayState, _now_s: float) -> None:
         stream = state.streams[self.stream]
         if stream.applied or not self.by_delta:
             stream.applied, stream.path = self.applied, stream.path if self.by_delta else self.path
             stream.lost = stream.lost if stream.phase is State.RESUMING else ""  # it serves only after the resume
+        if self.repaired and not stream.adapter:  # damage that a daemon has found since explains the sums' mismatches
+            state.sums_fault, state.mismatches = None, state.mismatches - {"delta", "pass"}
 
 
 class Lost(Event, frozen=True):

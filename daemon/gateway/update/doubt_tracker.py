@@ -48,9 +48,10 @@ class DoubtTracker:
         """Return the IDs of all doubts so far."""
         return frozenset(doubt.id for doubt in (*self._listed(), *self._inferred))
 
-    def clear(self, known: frozenset[str]) -> None:
-        """Note that the engine's weights were loaded after these doubts."""
-        self._cleared = known
+    def clear(self, known: frozenset[str]) -> bool:
+        """Note that the engine's weights were loaded after these doubts. Return whether one of them is new."""
+        before, self._cleared = self._cleared, known
+        return not known <= before
 
     def against(self, applied: Applied) -> Doubt | None:
         """Return a doubt that the engine's weights are not clear of."""

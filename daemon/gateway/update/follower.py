@@ -156,13 +156,6 @@ class Follower:
         self._last_stop = way[count - 1].manifest, files.pending_steps
         return way[count - 1]
 
-    async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
-        """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
-        try:
-            return not await self.delta_problem(applied, version)
-        except LocalError:
-            return False
-
     async def delta_problem(self, applied: Applied, version: VersionInfo) -> str:
         """Return why the delta to `version` cannot replace its files, or "". Raises LocalError if that is not known."""
         try:

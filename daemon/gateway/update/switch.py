@@ -222,6 +222,8 @@ class VersionSwitch:
                     await self._pauses.clear_caches()
                 gate.dispatch(Stepped(load.stream, Event.PAUSED))
                 yield replace(load, idle=gate.active == 0, keep_cache=keep), drained_s
+            if time.monotonic() > drained_s + self._context.watch_s:
+                await self._monitor.poll()  # a process that has started meanwhile confirms the resume too
         gate.dispatch(Stepped(load.stream, Event.RESUMED))
 
     async def _load(

@@ -243,8 +243,11 @@ class Updater:
             return model.lost or "the engine holds no known version"
         if not follower.on_demand:
             may_skip = self.loader.may_skip_files and not (version.proven or self.verifier.starved)
-            if not (may_skip and await follower.delta_suffices(applied, version)):
-                return "this host rebuilds them at each step"
+            try:
+                if not may_skip or await follower.delta_problem(applied, version):
+                    return "this host rebuilds them at each step"
+            except LocalError as error:
+                return str(error)
         elif reason := self.context.sums_problem() or await follower.delta_problem(applied, version):
             if reason == self.context.sums_problem() == model.files_reason:
                 remedy = 'if this lasts, set storage.rebuild = "each_step"'

@@ -137,3 +137,10 @@ def test_only_events_write_the_state_and_only_one_module_pauses_the_engine():
                 if owner.endswith("engine") and node.attr in {"pause", "retract", "resume"}:
                     pausers.add(path.name)
     assert (writers, pausers) == ({"events.py"}, {"pause.py"})
+
+
+@pytest.mark.parametrize(("stream", "repaired"), [("model", True), ("model", False), ("a", True)])
+def test_the_sums_are_used_again_once_the_models_files_turn_out_to_have_been_damaged(state, stream, repaired):
+    cuts(state, e.Compared("pass", "one"), e.Compared("pass", "two"), e.Compared("source"))
+    cuts(state, e.Confirmed(stream, identity(version(stream, 1)), repaired=repaired))
+    assert (state.sums_fault is None) == (not state.mismatches) == (repaired and stream == "model")

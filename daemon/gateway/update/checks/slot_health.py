@@ -13,7 +13,7 @@ from .....protocol.ids import digest
 from ....client.errors import ForbiddenError, LocalError
 from ....client.schemas import VersionInfo
 from ...core.events import Compared, Confirmed, Lost
-from ...errors import GroupNotReadyError, GroupRefusedError
+from ...errors import GroupNotReadyError
 from ...version_policy import identity
 from ..context import UpdateContext
 from ..follower import Follower
@@ -35,8 +35,7 @@ class SlotHealth:
         follower, applied = self._context.followers[version.stream], identity(version)
         if follower.target.adapter and doubts:  # a flush would have to drain the other streams' requests
             applied = replace(applied, salt=digest(" ".join(sorted(doubts)).encode()).hex()[:8])
-        follower.doubts.clear(doubts)
-        self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta))
+        self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta, repaired=follower.doubts.clear(doubts)))
         self.check_doubts()
 
     def check_doubts(self) -> None:
@@ -71,7 +70,7 @@ class SlotHealth:
             await self._group.repair(version)
             self._gate.dispatch(Compared("files"))
         if "source" in self._gate.state.mismatches:  # the files are about to be believed over the sums
-            with contextlib.suppress(ForbiddenError, GroupRefusedError):
+            with contextlib.suppress(ForbiddenError):
                 await self._group.repair(version)
             self._gate.dispatch(Compared("source"))
 
