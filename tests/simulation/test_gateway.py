@@ -49,7 +49,18 @@ AREAS = {
 def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
     outcomes = [run_seed(seed) for seed in SEEDS]
     assert [f"scripts/simulate_gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
-    assert AREAS - {area for each in outcomes for area in each.reached} == set()
+    missed = AREAS - {area for each in outcomes for area in each.reached}
+    assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate_gateway --seeds 3000 --json FILE"
+
+
+def test_the_report_lists_the_first_five_seeds_of_each_area(monkeypatch, tmp_path):
+    outcome = run_seed(0)
+    monkeypatch.setattr(
+        command, "run_seed", lambda seed: replace(outcome, seed=seed, reached=["common" if seed % 4 else "rare"])
+    )
+    assert command.main(["--seeds", "9", "--json", str(tmp_path / "found.json")]) == 0
+    examples = json.loads((tmp_path / "found.json").read_text())["examples"]
+    assert examples == {"common": [1, 2, 3, 5, 6], "rare": [0, 4, 8]}
 
 
 def test_a_seed_replays_exactly_in_another_process():

@@ -1,4 +1,4 @@
-"""Bugs that the gateway has had are put back, one at a time, and the simulator has to find each."""
+"""Bugs that the gateway has had, or could have, are put in, one at a time, and the simulator has to find each."""
 
 import asyncio
 import contextlib
@@ -7,12 +7,12 @@ from collections import defaultdict
 from dataclasses import replace
 
 import pytest
-from gateway_simulator.scenario import Trouble
+from gateway_simulator.scenario import MODEL, Trouble
 from gateway_simulator.story import run_seed
 from gateway_simulator.world import World
 
-from patchswarm.daemon.gateway.admission import AdmissionGate
-from patchswarm.daemon.gateway.core.events import Lost
+from patchswarm.daemon.gateway.admission import AdmissionGate, Update
+from patchswarm.daemon.gateway.core.events import Cached, Lost, Reported
 from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.drivers.base import EngineError
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
@@ -24,6 +24,8 @@ from patchswarm.daemon.gateway.update.turns import Turns
 from patchswarm.daemon.gateway.update.updater import Updater
 
 TRIES = 300
+SCENARIOS = 100_000
+"""How many seeds are searched for those that fit."""
 
 
 def a_failed_pause_of_an_update_resumes_the_engine(patch):
@@ -103,15 +105,66 @@ def a_new_gateway_forgets_the_trainers_pause(patch):
     return lambda run: run.troubles == (Trouble.GATEWAY_RESTARTS, Trouble.TRAINER_PAUSES)
 
 
+def a_new_gateway_never_labels_plain_requests(patch):
+    """The first process is sound, so that each answer without a label follows a restart."""
+    enter, first = AdmissionGate.enter, {}
+
+    async def unlabelled(self, *arguments, **options):
+        admission = await enter(self, *arguments, **options)
+        if first.setdefault(asyncio.get_running_loop(), self) is not self and admission.constraint.is_empty:
+            admission.start = None
+        return admission
+
+    patch.setattr(AdmissionGate, "enter", unlabelled)
+    return lambda run: run.troubles == (Trouble.GATEWAY_RESTARTS,)
+
+
+def an_update_ignores_constraints(patch):
+    patch.setattr(Update, "breaks", lambda *_: False)
+    return lambda run: not run.quiesce and run.troubles == (Trouble.LONG_REQUESTS,)
+
+
+def an_update_drains_requests_that_accept_it(patch):
+    patch.setattr(Update, "waits_for", lambda _self, _stream, constraint: not constraint.is_empty)
+    return lambda run: not run.quiesce and run.streams == (MODEL,) and run.troubles == (Trouble.LONG_REQUESTS,)
+
+
+def a_flush_is_forgotten(patch):
+    apply, troubles = Cached._apply, (Trouble.LONG_REQUESTS, Trouble.UNKEYED_REQUESTS)
+    patch.setattr(Cached, "_apply", lambda self, *arguments: self.streams and apply(self, *arguments))
+    return lambda run: not run.quiesce and run.troubles == troubles
+
+
+def the_engines_own_label_is_ignored(patch):
+    patch.setattr(Reported, "_apply", lambda *_: None)
+    return lambda run: not (run.plugin or run.supervised) and run.troubles == (Trouble.ENGINE_RESTARTS,)
+
+
+def no_update_follows_a_failed_one(patch):
+    may_update = GatewayState.may_update
+
+    def until_a_failure(self, version, now_s):
+        return not self.streams[version.stream].failure and may_update(self, version, now_s)
+
+    patch.setattr(GatewayState, "may_update", until_a_failure)
+    return lambda run: run.troubles == (Trouble.BAD_VERSIONS,)
+
+
 BUGS = [
     (a_failed_pause_of_an_update_resumes_the_engine, "trainer's pause", 304),
     (a_refused_adapter_cuts_all_requests, "isolation", 384),
-    (an_update_waits_for_the_drain_of_another_stream, "isolation", 203),
+    (an_update_waits_for_the_drain_of_another_stream, "isolation", 449),
     (all_hosts_reload_at_once, "turns", 255),
-    (weights_from_damaged_files_keep_their_label, "doubt", 5946),
-    (an_unkeyed_prefix_outlives_an_update, "prefix", 0),
-    (an_update_ends_the_pause_of_somebody_else, "another's pause", 25747),
+    (weights_from_damaged_files_keep_their_label, "doubt", 6309),
+    (an_unkeyed_prefix_outlives_an_update, "prefix", 943),
+    (an_update_ends_the_pause_of_somebody_else, "another's pause", 26520),
     (a_new_gateway_forgets_the_trainers_pause, "trainer's pause", 2342),
+    (a_new_gateway_never_labels_plain_requests, "label", 1110),
+    (an_update_ignores_constraints, "constraint", 116),
+    (an_update_drains_requests_that_accept_it, "isolation", 115),
+    (a_flush_is_forgotten, "isolation", 2608),
+    (the_engines_own_label_is_ignored, "status", 2834),
+    (no_update_follows_a_failed_one, "recovery", 122),
 ]
 
 
@@ -120,8 +173,9 @@ def test_a_seed_fails_with_the_bug_and_passes_without_it(put_back, rule, seed):
     """A change to the gateway changes what a seed does, so the next seeds with a fitting scenario are tried too."""
     with pytest.MonkeyPatch.context() as patch:
         fits = put_back(patch)
-        seeds = itertools.islice((each for each in itertools.count(seed) if fits(World(each).scenario)), TRIES)
+        fitting = (each for each in range(seed, seed + SCENARIOS) if fits(World(each).scenario))
+        seeds = itertools.islice(fitting, TRIES)
         found = next((outcome for outcome in map(run_seed, seeds) if outcome.rule == rule), None)
-    assert found, f"none of {TRIES} seeds has found the bug"
+    assert found, f"no fitting seed from {seed} on has found the bug"
     print(f"{put_back.__name__}: seed {found.seed}: {found.violation}")
     assert run_seed(found.seed).violation == ""

@@ -18,6 +18,8 @@ from .story import Outcome, run_seed
 
 _SHOWN: Final = 5
 """Failures that are printed for each rule."""
+_EXAMPLES: Final = 5
+"""Seeds that are listed for each area."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -26,6 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     reached: Counter[str] = Counter()
     broken: Counter[str] = Counter()
+    examples: dict[str, list[int]] = {}
     failures, cpu_s, simulated_s = {}, 0.0, 0.0
     with contextlib.ExitStack() as stack:
         work = [(seed, options.seed is not None) for seed in seeds]
@@ -34,6 +37,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
         for outcome, took_s in pool.imap(_run, work, 10) if pool else map(_run, work):
             reached.update(outcome.reached)
+            for area in outcome.reached:
+                if reached[area] <= _EXAMPLES:
+                    examples.setdefault(area, []).append(outcome.seed)
             cpu_s, simulated_s = cpu_s + took_s, simulated_s + outcome.simulated_s
             for line in outcome.trace:
                 print(line)
@@ -52,7 +58,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     if options.json:
         totals = {"seeds": len(seeds), "simulated_s": simulated_s, "cpu_s": cpu_s}
-        options.json.write_text(json.dumps(totals | {"failures": failures, "reached": reached}, indent=2) + "\n")
+        found = {"failures": failures, "reached": reached, "examples": examples}
+        options.json.write_text(json.dumps(totals | found, indent=2) + "\n")
     return 3 if failures else 0
 
 
@@ -77,7 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     which.add_argument("--seed", type=int, metavar="N", help="run one seed, and print its trace")
     parser.add_argument("--first", type=int, default=0, metavar="N", help="the first of the seeds (default: 0)")
     parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="use this many processes (default: 1)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the counts and all failures to a file")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write counts, failures and example seeds")
     return parser
 
 

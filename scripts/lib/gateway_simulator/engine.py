@@ -44,6 +44,12 @@ class Generation:
 class Witness(Protocol):
     """Is told what happens in an engine."""
 
+    def forwarded(self, request: int) -> None:
+        """The gateway has sent the request with this number, which may not arrive."""
+
+    def flushed(self) -> None:
+        """The engine has confirmed a flush during which it had no client's request."""
+
     def arrived(self, generation: Generation) -> None:
         """A request has reached the engine."""
 

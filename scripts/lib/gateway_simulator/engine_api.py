@@ -51,11 +51,13 @@ class EngineApi:
     def accept(self, call: Call) -> None:
         """Take a call from the gateway."""
         world, loop, engine = self._world, self._world.loop, self.engine
+        body = msgspec.json.decode(call.data or b"{}")
+        if "seed" in body:
+            self._witness.forwarded(body["seed"])
         if engine is None:
             call.abort()
             return
         self._calls = [each for each in (*self._calls, call) if each.is_open]
-        body = msgspec.json.decode(call.data or b"{}")
         message = body["names"][0] if "names" in body else body.get("kwargs", {}).get("message")
         command = _COMMANDS.decode(message) if message else None
         what = type(command).__name__ if command else body.get("method", call.path)
@@ -97,6 +99,8 @@ class EngineApi:
             elif fault in {Fault.FAILED, Fault.BROKEN}:
                 _fail(call, fault)
             else:
+                if status == 200 and call.is_open and _is_idle_flush(engine, call):
+                    self._witness.flushed()
                 call.answer(status, answer)
 
         loop.call_at(at_s, carry_out)
@@ -210,6 +214,12 @@ class EngineApi:
 
     def _adapter_paths(self, engine: Engine) -> dict[str, str]:
         return {name: self._world.versions[name][held[0].number].path for name, held in engine.adapters.items()}
+
+
+def _is_idle_flush(engine: Engine, call: Call) -> bool:
+    """The flush in SGLang's retraction has no query. It does not count, because it is allowed to fail."""
+    is_idle = not any(each.request is not None and each.call.is_open for each in engine.running)
+    return is_idle and call.path in {"/reset_prefix_cache", "/flush_cache"} and bool(call.query)
 
 
 def _fail(call: Call, fault: Fault) -> None:

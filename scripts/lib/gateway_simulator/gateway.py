@@ -29,6 +29,7 @@ class Gateway:
         self.name = name
         self.process = Process(name)
         self.stopping = asyncio.Event()
+        self.on_start: Callable[[], None] = lambda: None
         self._world, self._seams, self._config, self._supervise = world, seams, config, supervise
         self._running: RunningGateway | None = None
         self._calls: list[Call] = []
@@ -40,6 +41,7 @@ class Gateway:
     def start(self) -> None:
         """Start a new process."""
         self._world.note(self.name, "starts")
+        self.on_start()
         self.process, self.stopping = Process(self.name), asyncio.Event()
         self._main = self._spawn(self._serve())
 

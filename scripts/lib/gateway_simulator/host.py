@@ -65,6 +65,7 @@ class Host:
         supervise = Supervisor(world, self.api, sockets, self.boot).run if scenario.supervised else None
         self.gateways = [Gateway(world, seams, names[0], leader, supervise)]
         self.seen.status = self.gateways[0].status
+        self.gateways[0].on_start = self.judge.gateway_started
         seams.servers[self.api.name] = self.api.accept
         for name, socket in zip(names[1:], sockets[1:], strict=True):
             self.gateways.append(Gateway(world, seams, name, config(engine="none", socket=socket)))

@@ -26,6 +26,10 @@ class Request:
     sent_s: float
     ended_s: float | None = None
     generation: Generation | None = None
+    served: dict[str, int] = field(default_factory=dict)
+    """Each stream's version when it reached the engine."""
+    precedes_label: bool = False
+    """Whether it reached the engine before the gateway's process first labelled its stream."""
     received: int = 0
     """How many tokens the client has got."""
 

@@ -32,7 +32,7 @@ class Evidence:
     status: Callable[[], Status | None]
     requests: list[Request] = field(default_factory=list)
     has_unkeyed: bool = False
-    """Whether a request has reached the engine without its version in the cache key."""
+    """Whether a request of a kind that takes no cache key has been forwarded since the last idle flush."""
 
     @property
     def now_s(self) -> float:

@@ -20,13 +20,27 @@ class Judge:
         self.pauses, self.service = PauseRules(seen), ServiceRules(seen)
         self._seen = seen
         self._served: dict[str, int] = {}
+        self._labelled: set[str] = set()
+
+    def gateway_started(self) -> None:
+        """A new process has labelled no stream yet."""
+        self._labelled.clear()
+
+    def forwarded(self, request: int) -> None:
+        """Note a request's kind. If its call fails, the gateway cannot know whether the engine has cached it."""
+        self._seen.has_unkeyed |= not self._seen.requests[request].keyed
+
+    def flushed(self) -> None:
+        """Earlier unkeyed requests explain no more drains."""
+        self._seen.has_unkeyed = False
 
     def arrived(self, generation: Generation) -> None:
         """Link a request in the engine to its client."""
         if generation.request is not None:
             request = self._seen.requests[generation.request]
-            request.generation = generation
-            self._seen.has_unkeyed |= f"-{request.stream[:4]}" not in generation.cache_key
+            request.generation, request.served = generation, self._seen.served()
+            self._labelled.update(request.served)
+            request.precedes_label = request.stream not in self._labelled
             self.pauses.arrived(request)
 
     def generated(self, generation: Generation) -> None:
@@ -55,6 +69,7 @@ class Judge:
         if served != self._served and self._seen.now_s < self.pauses.trainer_until_s:
             self._seen.world.reached["update in a trainer's pause"] += 1
         self._served = served
+        self._labelled.update(served)
 
     def registered(self, registration: Registration) -> None:
         """Judge what the fleet is told."""

@@ -17,10 +17,17 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
     tokens, fields = generation.tokens[request.received : answer["tokens"]], answer.get("meta_info", answer)
     prefixes = generation.prefixes[request.received : answer["tokens"]]
     request.received = answer["tokens"]
+    for ranks in (ranks for used in (*tokens, *prefixes) for ranks in used.values()):
+        if len({each.number for each in ranks}) > 1:
+            seen.fail("mixed versions", f"{what} was computed by ranks with {ranks}")
+        for damage in (damage for each in ranks for damage in each.damage):
+            if damage.found_s and seen.faults.calm_s(damage.found_s) > NOTICE_S:
+                seen.fail("doubt", f"{what} or its prefix is from {ranks}, as is known since {damage.found_s:.3f}")
     if "X-Weight-Version" not in headers:
         if request.constraint:
             seen.fail("constraint", f"{what} asked for {request.constraint}, and its answer has no label")
-        if Trouble.GATEWAY_RESTARTS not in seen.faults.suffered:  # a new one passes requests on before its first load
+        # A new gateway passes requests on before its first load.
+        if not (request.precedes_label and Trouble.GATEWAY_RESTARTS in seen.faults.suffered):
             seen.fail("label", f"the answer to {what} has none")
         return
     numbers = [used[request.stream][0].number for used in generation.tokens[: request.received]]
@@ -28,12 +35,6 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
         start, end, cache = (fields[f"weight_version_{name}"] for name in ("start", "end", "cache"))
     else:  # only a stream's last event names the end
         start, end, cache = int(headers["X-Weight-Version"]), max(numbers), int(headers["X-Weight-Version-Cache"])
-    for ranks in (ranks for used in (*tokens, *prefixes) for ranks in used.values()):
-        if len({each.number for each in ranks}) > 1:
-            seen.fail("mixed versions", f"{what} was computed by ranks with {ranks}")
-        for damage in (damage for each in ranks for damage in each.damage):
-            if damage.found_s and seen.faults.calm_s(damage.found_s) > NOTICE_S:
-                seen.fail("doubt", f"{what} or its prefix is from {ranks}, as is known since {damage.found_s:.3f}")
     for number in numbers:
         if not start <= number <= end:
             seen.fail("label", f"{what} is labelled {start} to {end}, and has a token of version {number}")

@@ -37,7 +37,8 @@ class ServiceRules:
         if request.generation is None:
             is_allowed = bool(request.constraint) and error in {"WeightVersionNotReady", "UpdatePending"}
         else:
-            is_drained = any(seen.may_drain(request, stream, 0) for stream in seen.world.scenario.streams)
+            streams = seen.world.scenario.streams
+            is_drained = any(seen.may_drain(request, stream, request.served.get(stream, 0)) for stream in streams)
             is_allowed = error == "WeightVersionMoved" and is_drained and seen.now_s >= request.sent_s + DRAIN_S
         if not is_allowed:
             seen.fail("isolation", f"request {request.number} for the healthy stream {request.stream} got {error}")
