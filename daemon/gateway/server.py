@@ -32,6 +32,7 @@ from .drivers.openai import OpenAiEngine
 from .drivers.sglang import SglangEngine
 from .drivers.vllm import VllmEngine
 from .errors import (
+    ControlForbiddenError,
     EngineUnavailableError,
     GatewayError,
     GatewayStoppingError,
@@ -395,7 +396,7 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
         try:
             return web.json_response(msgspec.to_builtins(await book.doubts(await read_call(request, SlotQuery))))
         except LocalError as error:
-            raise EngineUnavailableError(str(error)) from None
+            raise (ControlForbiddenError if error.status == 403 else EngineUnavailableError)(str(error)) from None
 
     def guarded(handler: Handler) -> Handler:
         async def check(request: web.Request) -> web.StreamResponse:

@@ -29,7 +29,7 @@ import aiohttp
 import msgspec
 
 from ...client.aio_client import AsyncClient, AsyncLease
-from ...client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
+from ...client.errors import ConnectionLostError, ForbiddenError, LeaseGoneError, LocalError, NotRunningError
 from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
 from ...runtime.threads import together
@@ -383,8 +383,9 @@ async def _call(
             if response.status == 404 and path == SLOTS_PATH:
                 return None
             if response.status >= 300:
-                said = " ".join(answer.decode(errors="replace").split())[:300]
-                raise GroupRefusedError(f"{what} {refusal}: {said or response.status}")
+                said = " ".join(answer.decode(errors="replace").split())[:300] or response.status
+                may_not_hash = response.status == 403 and isinstance(body, SlotQuery) and body.repair
+                raise (ForbiddenError if may_not_hash else GroupRefusedError)(f"{what} {refusal}: {said}")
             return msgspec.json.decode(answer, type=kind)
     except TimeoutError:
         raise GroupNotReadyError(f"{what} did not answer within {timeout_s:g} s") from None

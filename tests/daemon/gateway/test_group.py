@@ -7,6 +7,7 @@ import re
 import pytest
 
 from daemon.gateway import host
+from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError
 from patchswarm.daemon.gateway.core.events import Compared
 from patchswarm.daemon.gateway.update import group_lease
 
@@ -229,3 +230,18 @@ async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_ha
         leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
     await leader.at(2)
     assert hashed == [(True, 1)] * 2
+
+
+async def test_files_are_believed_over_the_sums_unhashed_only_if_a_host_may_not_hash_them(leader, node, second):
+    async def refuse(_stream, *, repair):
+        raise failure("no")
+
+    failure = VersionNotReadyError
+    node.verify, second[0].verify = lambda *_, **__: asyncio.sleep(0, []), refuse
+    await both(node, second, 1)
+    await leader.at(1)
+    for _ in range(2):
+        leader.updater.gate.dispatch(Compared("pass", "a tensor differs"))
+    assert (await leader.until(lambda s: "cannot check its slots" in str(s.last_error))).applied is None
+    failure = ForbiddenError
+    await leader.at(1)
