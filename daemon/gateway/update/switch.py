@@ -239,14 +239,14 @@ class VersionSwitch:
         Returns the final load and plan, the attempts, and the doubts that a reload has cleared. Only a successful
         release proves that the files did not change during the load.
         """
-        follower = self._context.followers[load.stream]
+        follower, about = self._context.followers[load.stream], {"stream": load.stream, "version": version.version}
         failure: DaemonError = EngineAnswerError("never tried")
         for attempt, full in enumerate(LOADS, start=1):
             if attempt > 1:
                 if isinstance(failure, EngineGoneError) or (lease is None and follower.on_demand):
                     break  # requests are refused, and not held, until the engine is back or the files are rebuilt
                 self._gate.dispatch(Stepped(load.stream, Event.RETRY))
-                _log.warning("load failed", version=version.version, attempt=attempt - 1, reason=str(failure))
+                _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
             differs = isinstance(failure, FilesDifferError)
             if differs or (full and not load.adapter):  # the requests' tokens may be wrong, or the reset aborts them
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {version.version} failed; retry"))
