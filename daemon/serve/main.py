@@ -29,6 +29,7 @@ from .base import Repository
 from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon
 from .engine import EngineSettings, EngineSupervisor, reserve_port
 from .engine_command import HOST
+from .nodes import link_folder
 from .nodes.credentials import Credentials
 from .nodes.group_token import GroupToken
 from .nodes.leader import Leader
@@ -90,7 +91,7 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
             await _lead(host, config, port, folder, None)
             return
         group, placement = settings.group, settings.engine.command.placement
-        shared = stack.enter_context(links.reserve(f"{config.stream[:48]}-{group.port}", placement.leader))
+        shared = stack.enter_context(link_folder.reserve(f"{config.stream[:48]}-{group.port}", placement.leader))
         host.own(_keep_fresh(group.credentials, shared))
         shared.put(links.SOCKET, Path(config.socket or ""))
         config = replace(config, links=shared)

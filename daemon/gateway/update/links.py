@@ -6,21 +6,16 @@ An engine sends one path to all of its ranks. On every node, that path is a symb
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import stat
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from ...errors import InUseError, LocalError, reason
+from ...errors import LocalError, reason
 
-SHARED: Final = Path("/dev/shm")  # noqa: S108 -- `reserve` checks the owner
-"""Every node has this folder, and no other node sees it. The links take no space there."""
 SOCKET: Final = "socket"
 """The name of the link to the socket of a node's daemon."""
-_REMEDY: Final = "choose another --group-port on all nodes"
 
 
 class Links:
@@ -34,7 +29,7 @@ class Links:
         """Make a link, or point it elsewhere, and return its path."""
         link, new = self.root / name, self.root / f".new.{os.getpid()}"
         try:
-            _make_private(self.root)
+            make_private(self.root)
             new.unlink(missing_ok=True)
             new.symlink_to(target)
             new.replace(link)
@@ -66,45 +61,9 @@ class Links:
             (self.root / name).unlink()
 
 
-@contextlib.contextmanager
-def reserve(name: str, engine: str) -> Iterator[Links]:
-    """Yield the links in the folder for `name`. Raises InUseError if another user or another `engine` has that folder.
-
-    Several nodes of one engine may share it, as they do in a trial on one machine. The last one removes it.
-    """
-    root = SHARED / f"patchswarm-{name}"
-    own = root / f".{hashlib.sha256(engine.encode()).hexdigest()[:16]}.lock"
-    with contextlib.ExitStack() as stack:
-        try:
-            _make_private(root)
-            lock = stack.enter_context(own.open("a"))
-            fcntl.flock(lock, fcntl.LOCK_SH)
-            if any(each != own and _is_locked(each) for each in root.glob(".*.lock")):
-                raise InUseError(f"another engine on this node uses {root}", remedy=_REMEDY)
-        except OSError as error:
-            raise InUseError(f"cannot use {root}: {reason(error)}", remedy=_REMEDY) from None
-        try:
-            yield Links(root)
-        finally:
-            with contextlib.suppress(OSError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                for each in root.iterdir():
-                    each.unlink()
-                root.rmdir()
-
-
-def _make_private(folder: Path) -> None:
+def make_private(folder: Path) -> None:
     """Raises OSError if anybody else could point the engine to other files."""
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
         raise PermissionError("it is not a private folder of this user")
-
-
-def _is_locked(file: Path) -> bool:
-    with contextlib.suppress(FileNotFoundError), file.open("rb") as opened:
-        try:
-            fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False

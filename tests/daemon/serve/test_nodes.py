@@ -23,10 +23,10 @@ from support.serving import Serve, alive, descendants
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError, Exit, InUseError
-from patchswarm.daemon.gateway.update import links
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
+from patchswarm.daemon.serve.nodes import link_folder
 from patchswarm.daemon.serve.nodes.group_token import VARIABLE, GroupToken
 from patchswarm.daemon.serve.nodes.leader import Leader
 from patchswarm.daemon.serve.nodes.messages import PATH, Order, Report
@@ -59,7 +59,7 @@ def node(head, root):
 
     start.port = port
     yield start
-    with links.reserve(f"qwen-{port}", "127.0.0.1"):
+    with link_folder.reserve(f"qwen-{port}", "127.0.0.1"):
         pass  # removes what a killed process has left
 
 
@@ -99,7 +99,7 @@ async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
             await publish(head, root, 2)
             await first.serving(2)
             assert await generated(first) == (2, 2)
-            assert events(first, "reloaded")[0]["reloaded"].startswith(f"{links.SHARED}/patchswarm-qwen-")
+            assert events(first, "reloaded")[0]["reloaded"].startswith(f"{link_folder.SHARED}/patchswarm-qwen-")
 
             before = first.keeper_of("--port")
             os.kill(second.keeper_of("--port")[1], signal.SIGKILL)
@@ -401,13 +401,17 @@ def test_options_that_place_no_node_are_refused(root, kind, arguments, said):
 
 
 def test_links_follow_the_slots_and_belong_to_one_engine(root, monkeypatch):
-    monkeypatch.setattr(links, "SHARED", root)
+    monkeypatch.setattr(link_folder, "SHARED", root)
     (root / "v1").mkdir()
-    with links.reserve("qwen", "a") as own:
+    with link_folder.reserve("qwen", "a") as own:
         old = own.put_version("1", root / "v1")
         new = own.put_version("2", (root / "v1").rename(root / "v2"))
         assert (old.is_symlink(), new.resolve()) == (False, root / "v2")
-        with links.reserve("qwen", "a"), pytest.raises(InUseError, match="another engine"), links.reserve("qwen", "b"):
+        with (
+            link_folder.reserve("qwen", "a"),
+            pytest.raises(InUseError, match="another engine"),
+            link_folder.reserve("qwen", "b"),
+        ):
             pass
         assert new.is_symlink()
         new.unlink()
@@ -415,7 +419,7 @@ def test_links_follow_the_slots_and_belong_to_one_engine(root, monkeypatch):
         assert new.resolve() == root / "v2"
     assert not own.root.exists()
     own.root.symlink_to(root / "v2")
-    with pytest.raises(InUseError, match="not a private folder"), links.reserve("qwen", "a"):
+    with pytest.raises(InUseError, match="not a private folder"), link_folder.reserve("qwen", "a"):
         pass
 
 

@@ -119,7 +119,7 @@ class EngineMonitor:
                 self._gate.dispatch(Lost(each.name, f"the engine has adapter {each.adapter} from {path}"))
 
     async def _adopt(self, running: Running) -> None:
-        """Adopt an engine that an earlier gateway updated, if the plugin or the path confirms its label."""
+        """Adopt an engine that an earlier gateway updated, if its label is confirmed. Its last load may have failed."""
         follower = self._context.model
         for known in [each for each in follower.known if str(each.version) == running.label]:
             confirmed = await self._context.loader.holds(known.manifest)
@@ -131,4 +131,9 @@ class EngineMonitor:
                 await self._slots.ask_group(follower)
                 if await self._engine.running() == running:  # or that gateway's last load has ended meanwhile
                     self._slots.label(known, running.path)
-                return
+                    return
+        manifests = {worker.manifest for worker in self._state.workers}
+        is_torn = len(manifests) > 1 or ("" in manifests and follower.failure)
+        if (running.label or "").isdecimal() and (follower.held or follower.doubts.known() or is_torn):
+            why = f"the engine reports version {running.label}, and that cannot be confirmed"
+            self._gate.dispatch(Lost(follower.target.stream, why))

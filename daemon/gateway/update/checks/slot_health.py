@@ -41,9 +41,12 @@ class SlotHealth:
     def check_doubts(self) -> None:
         """Forget weights that may descend from bytes that a daemon has found wrong."""
         for stream, follower in self._context.followers.items():
-            if (applied := self._gate.applied(stream)) and (doubt := follower.doubts.against(applied)):
+            known = self._gate.state.streams[stream]
+            if (applied := known.applied) and (doubt := follower.doubts.against(applied)):
                 why = f"version {applied.version} is in doubt: {doubt.reason}"
-                self._gate.dispatch(Lost(stream, why, flush=not follower.target.adapter))
+                self._gate.dispatch(Lost(stream, why, flush=not known.adapter))
+            elif known.adapter and not (applied or known.lost) and follower.doubts.known():
+                self._gate.dispatch(Lost(stream, "the version that the engine has may be in doubt"))
 
     async def watch(self, follower: Follower) -> None:
         """Poll the group's other hosts for doubts, until cancelled."""
