@@ -21,7 +21,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
-from ..net.delivery import serve_http
+from ..runtime.delivery import serve_http
 from ..runtime.threads import within
 from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate

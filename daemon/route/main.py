@@ -20,7 +20,7 @@ from ..gateway.drivers.routes import PAUSES
 from ..gateway.errors import InvalidRequestError
 from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.router_stop import tag_of
-from ..net.delivery import until_acknowledged
+from ..runtime.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
 from .api import FleetApi, Target

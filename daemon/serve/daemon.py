@@ -35,6 +35,9 @@ _LEAVE_S: Final = 5.0
 _HUNG_S: Final = 300.0
 _MAX_RESTART_S: Final = 30.0
 _PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
+_SILENT_S: Final = 2.0
+"""A daemon that is silent for this long is not waited for. It still drains its tunnels when it is stopped."""
+_TUNNEL_POLL_S: Final = 0.05
 
 
 class DaemonSupervisor:
@@ -147,3 +150,13 @@ def _is_locked(home: Home) -> bool:
     except OSError:
         pass  # the daemon says what is wrong with its home
     return False
+
+
+async def until_tunneled(daemon: AsyncClient) -> None:
+    """Wait until the routers have the last responses of this host's stopped gateways, or the daemon is gone."""
+    with contextlib.suppress(LocalError, TimeoutError):
+        while True:
+            async with asyncio.timeout(_SILENT_S):
+                if not (await daemon.node()).draining_gateways:
+                    return
+            await asyncio.sleep(_TUNNEL_POLL_S)

@@ -20,13 +20,12 @@ from ..config.units import format_address
 from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
 from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
-from ..net.delivery import until_tunneled
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped
 from . import model_folder
 from .base import Repository
-from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon
+from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon, until_tunneled
 from .engine import EngineSettings, EngineSupervisor, reserve_port
 from .engine_command import HOST
 from .nodes import link_folder

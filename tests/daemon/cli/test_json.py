@@ -9,11 +9,9 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import head_of, member_of
 from local_fleet import Node
-from msgspec.structs import replace
 from support.checkpoints import model, write
 
 from patchswarm.daemon.cli import app
-from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.gateway import main as gateway_run
 from patchswarm.daemon.node import main as daemon_run
 from patchswarm.daemon.pki import enrollment
@@ -136,7 +134,7 @@ async def test_commands_that_need_a_fleet_speak_json(daemons, root, tmp_path):
     head, member = daemons
     await head.publish("qwen", write(tmp_path / "model", model(layers=1, width=16)))
     await member.committed("qwen", 1)
-    head.node.config = replace(head.config, streams=Streams(("qwen",)))
+    head.driver.set_follow(("qwen",))
     await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord("other", 1, bytes(32)), head.identity.ca_key))
     leaving = Node(root, "leaving", "b")
     await asyncio.to_thread(lambda: leaving.join(Node(root, "head", "a").invite()))

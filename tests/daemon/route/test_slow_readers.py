@@ -20,11 +20,11 @@ from support.serving import Serve
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.gateway.admission import PARTIAL_S
-from patchswarm.daemon.net import delivery
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.route import main as route_main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
+from patchswarm.daemon.runtime import delivery
 from patchswarm.daemon.serve.daemon import STOP_S
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")

@@ -14,7 +14,8 @@ from daemon.single import until
 from support.certificates import write_certificate
 
 from patchswarm.daemon.gateway.access import server_tls
-from patchswarm.daemon.net import delivery
+from patchswarm.daemon.runtime import delivery
+from patchswarm.daemon.serve import daemon as supervised
 
 BODY = bytes(2_000_000)
 
@@ -32,7 +33,7 @@ def test_a_tls_server_waits_for_a_client_that_has_not_read(tmp_path, monkeypatch
     if is_sandbox:
         monkeypatch.setattr(delivery, "fcntl", SimpleNamespace(ioctl=unsupported))
         monkeypatch.setattr(delivery, "Path", unsupported)
-        monkeypatch.setattr(delivery.congestion, "read", lambda _: None)
+        monkeypatch.setattr(socket, "TCP_INFO", 9999)
     certificate, key = write_certificate(tmp_path / "gateway")
     written = asyncio.Event()
 
@@ -63,7 +64,7 @@ def test_a_tls_server_waits_for_a_client_that_has_not_read(tmp_path, monkeypatch
 
 
 async def test_a_daemon_that_hangs_does_not_use_up_the_grace_period(monkeypatch):
-    monkeypatch.setattr(delivery, "_ANSWER_S", 0.01)
+    monkeypatch.setattr(supervised, "_SILENT_S", 0.01)
     answer = asyncio.Future()
-    await asyncio.wait_for(delivery.until_tunneled(SimpleNamespace(node=lambda: answer)), 20)
+    await asyncio.wait_for(supervised.until_tunneled(SimpleNamespace(node=lambda: answer)), 20)
     assert answer.cancelled()

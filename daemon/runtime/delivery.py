@@ -21,13 +21,9 @@ from typing import Final
 
 from aiohttp import web
 
-from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
-from .data import congestion
-
 _POLL_S: Final = 0.05
-_ANSWER_S: Final = 2.0
-"""A daemon that is silent for this long is not waited for. It still drains its tunnels when it is stopped."""
+_BYTES_ACKED: Final = slice(120, 128)
+"""Where struct tcp_info (linux/tcp.h) has tcpi_bytes_acked."""
 _BACKLOG: Final = 4096
 _SHUTDOWN_S: Final = 1.0
 _TLS_CLOSE_S: Final = 3600.0
@@ -75,16 +71,6 @@ async def until_acknowledged(ports: Collection[int]) -> None:
         waiting &= await asyncio.to_thread(_sending, ports)
 
 
-async def until_tunneled(daemon: AsyncClient) -> None:
-    """Wait until the routers have the last responses of this host's stopped gateways, or the daemon is gone."""
-    with contextlib.suppress(LocalError, TimeoutError):
-        while True:
-            async with asyncio.timeout(_ANSWER_S):
-                if not (await daemon.node()).draining_gateways:
-                    return
-            await _pause()
-
-
 async def _close(server: asyncio.AbstractServer) -> None:
     """The standard loop leaks a connection that it has accepted in the turn before the close. uvloop does not."""
     with contextlib.closing(server):
@@ -123,8 +109,10 @@ def _delivered_bytes(transport: asyncio.Transport | None) -> int | None:
             return None
         if int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder):
             return None
-    reading = congestion.read(connection)
-    return reading.acked_bytes if reading else 0
+    with contextlib.suppress(OSError):
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+        return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+    return 0
 
 
 def _sending(ports: Collection[int]) -> set[tuple[str, str]]:
