@@ -236,8 +236,17 @@ class Group:
 
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
-        query = SlotQuery(version.stream, repair=True)
-        await together([self._repair_here(version), *(self._ask(member, query, REPAIR_S) for member in self._members)])
+        query, forbidden = SlotQuery(version.stream, repair=True), []
+
+        async def repair(member: Member | None) -> None:
+            try:
+                await (self._ask(member, query, REPAIR_S) if member else self._repair_here(version))
+            except ForbiddenError as error:  # a caller may go on in spite of it, so the other hosts must finish
+                forbidden.append(error)
+
+        await together(map(repair, (None, *self._members)))
+        if forbidden:
+            raise forbidden[0]
 
     async def doubts(self, stream: str) -> dict[str, list[Doubt]]:
         """Return the doubts about a stream on each other host that answers now."""

@@ -25,7 +25,7 @@ from patchswarm.daemon.route import main as route_main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
 from patchswarm.daemon.runtime import delivery
-from patchswarm.daemon.serve.daemon import STOP_S
+from patchswarm.daemon.serve.daemon import STOP_S, until_tunneled
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 
@@ -181,7 +181,7 @@ async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that
         stopping = asyncio.create_task(path.gateway.stop())
         await until(lambda: not path.member.node._routing._gateways())
         assert (await daemon.node()).draining_gateways == 1
-        waiting = asyncio.create_task(delivery.until_tunneled(daemon))
+        waiting = asyncio.create_task(until_tunneled(daemon))
         await client.finish()
         await asyncio.wait_for(asyncio.gather(stopping, waiting), 20)
 

@@ -121,6 +121,7 @@ class EngineMonitor:
     async def _adopt(self, running: Running) -> None:
         """Adopt an engine that an earlier gateway updated, if its label is confirmed. Its last load may have failed."""
         follower = self._context.model
+        could_load = bool(follower.held)  # versions that arrive during the calls have not been compared
         for known in [each for each in follower.known if str(each.version) == running.label]:
             confirmed = await self._context.loader.holds(known.manifest)
             if confirmed or (confirmed is None and known.path is not None and known.path == running.path):
@@ -132,8 +133,12 @@ class EngineMonitor:
                 if await self._engine.running() == running:  # or that gateway's last load has ended meanwhile
                     self._slots.label(known, running.path)
                     return
+        if not (running.label or "").isdecimal():
+            return
         manifests = {worker.manifest for worker in self._state.workers}
-        is_torn = len(manifests) > 1 or ("" in manifests and follower.failure)
-        if (running.label or "").isdecimal() and (follower.held or follower.doubts.known() or is_torn):
-            why = f"the engine reports version {running.label}, and that cannot be confirmed"
+        is_torn = len(manifests) > 1 or ("" in manifests and (follower.failure or follower.known))
+        why = f"the engine reports version {running.label}, and that cannot be confirmed"
+        if could_load and await self._engine.running() == running:
             self._gate.dispatch(Lost(follower.target.stream, why))
+        elif follower.held or follower.doubts.known() or is_torn:
+            raise EngineError(why, remedy="")  # the next poll may still adopt it
