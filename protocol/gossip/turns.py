@@ -177,7 +177,10 @@ class ReloadQueue(_Queue):
             return ""
         busy = self._count_restarting(others, elapsed_s, is_proven=True)
         place = own.serves, own.id
-        ahead = sum(each.reload is Reload.WAITING and (each.serves, each.id) < place for _, each in others)
+        ahead = sum(  # restarts come first, because their queue does not look at this one
+            each.phase is Phase.WAITING or (each.reload is Reload.WAITING and (each.serves, each.id) < place)
+            for _, each in others
+        )
         if ahead < self._ahead:
             self._idle_s = 0.0
         self._ahead = ahead
