@@ -1,5 +1,6 @@
 """What every test shares: hypothesis judges results, never the speed of a shared machine; whole daemons in one loop."""
 
+import asyncio
 import gc
 import signal
 import subprocess
@@ -42,6 +43,21 @@ def pytest_runtest_protocol(item):
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
         return (yield)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _close_late_connections():
+    """The standard loop leaks a connection that it accepts just as its server closes. Our programs run on uvloop."""
+    accept = asyncio.SelectorEventLoop._accept_connection2
+
+    async def unless_closed(loop, factory, connection, extra, tls=None, server=None, *more, **options):
+        if server is not None and not server.sockets:
+            return connection.close()
+        return await accept(loop, factory, connection, extra, tls, server, *more, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.SelectorEventLoop, "_accept_connection2", unless_closed)
+        yield
 
 
 def pytest_unconfigure():

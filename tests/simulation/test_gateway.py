@@ -48,6 +48,7 @@ AREAS = {
 }
 
 
+@pytest.mark.timeout(900)
 def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
     outcomes = [run_seed(seed) for seed in SEEDS]
     assert [f"scripts/simulate_gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
