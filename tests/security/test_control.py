@@ -141,7 +141,8 @@ async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_sto
     theirs, syncer = await site.router(site.rented, direct=False)
     await syncer.router.tag_requests(tag_of(syncer.secret))
     await site.engine.allow(1)
-    async with site.session.post(f"{theirs.url}/generate", json={"text": "hi", "stream": True}) as own:
+    body, partial = {"text": "hi", "stream": True}, {"X-Patchswarm-Partial": "true"}
+    async with site.session.post(f"{theirs.url}/generate", json=body, headers=partial) as own:
         await own.content.readline()
         other = asyncio.create_task(site.gateway.generate())
         await site.engine.until(lambda: len(site.engine.running) == 2)
