@@ -286,3 +286,15 @@ async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_gateway
     assert ((await gateway.ask("/continue_generation", {})).status, sglang.paused) == (200, False)
     await sglang.allow(None)
     assert (await request).status == 200
+
+
+async def test_a_new_gateway_does_not_believe_the_label_that_a_failed_reload_has_left(open_gateway, node, sglang):
+    await node.commit(1)
+    await node.commit(2)
+    sglang.weights, sglang.label, sglang.path = 0, "1", str(node.slots / "qwen" / "v1")
+    sglang.faults["/pause_generation"] = ["refuse"] * 100_000
+    gateway = await open_gateway(sglang)
+    assert (await gateway.until(lambda s: s.last_error)).applied is None
+    assert (await gateway.generate()).status == 503
+    sglang.faults.clear()
+    await gateway.at(2)

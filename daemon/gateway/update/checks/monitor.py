@@ -124,7 +124,8 @@ class EngineMonitor:
         could_load = bool(follower.held)  # versions that arrive during the calls have not been compared
         for known in [each for each in follower.known if str(each.version) == running.label]:
             confirmed = await self._context.loader.holds(known.manifest)
-            if confirmed or (confirmed is None and known.path is not None and known.path == running.path):
+            is_newest = (known.epoch, known.version) == follower.current  # a failed reload leaves the old path
+            if confirmed or (confirmed is None and is_newest and known.path is not None and known.path == running.path):
                 self._gate.dispatch(Cached(self._state.streams))  # that gateway may have let unkeyed requests in
                 if not self._gate.active:  # so that no update has to drain for it
                     with contextlib.suppress(EngineRefusedError):  # SGLang refuses while it has requests
