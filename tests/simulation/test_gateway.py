@@ -28,6 +28,7 @@ SEEDS = [
     *range(50),
     *(1334, 1362),  # a new gateway finds an engine with torn or doubted weights
     4538,  # a restart and a reload want the same place
+    12871,  # an engine is put to sleep as it begins to drain for a restart
     *(57, 259, 379, 382, 420, 966, 1006, 1009, 1063, 1082, 1151, 1217, 1279, 1310, 1345, 1358),
     *(1382, 1391, 1435, 1443, 1542, 1553, 1581, 1632, 1634, 1678, 1751, 1776, 1781, 1817, 1855, 1858),
     *(2025, 2049, 2057, 2111, 2119, 2129, 2180, 2198, 2281, 2286, 2344, 2412, 2415, 2525, 2677, 2733),

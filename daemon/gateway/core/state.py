@@ -36,7 +36,7 @@ class Fault(IntEnum):
     BLOCKED = auto()
     """A program that embeds the gate has blocked it."""
     DOWN = auto()
-    """Its supervisor is replacing it. It is not polled, and requests may wait."""
+    """Its supervisor is replacing it. It is polled only until it is drained, and new requests may wait."""
     NODE = auto()
     """Another of its nodes is out of contact."""
     OVERDUE = auto()

@@ -3,7 +3,7 @@
 Knowing when the engine starts, and on which leased version, saves the full reload that any other new engine gets.
 
 Invariant: from `engine_stopped` to `engine_started`, and once its turn to restart has come, the engine is down: the
-gate admits no request, and no poll or update begins. Until that turn it serves, and takes no version that needs one.
+gate admits no request, and no update begins. Until that turn it serves, and takes no version that needs one.
 
 Locking: the supervisor's task calls both. `engine_started` takes both locks while the supervisor holds its lease, and
 releases the lease before it labels the engine. `engine_stopped` takes no lock, so it may run during an update.

@@ -94,8 +94,8 @@ class EngineMonitor:
 
     async def poll(self, *, adopt: bool = False) -> None:
         """Under the engine lock, ask the engine what it holds, and send any pause or resume that is owed."""
-        if Fault.DOWN in self._state.faults:  # at SIGTERM, vLLM waits for a call that its workers will never answer
-            return
+        if Fault.DOWN in self._state.faults and not (self._gate.active and self._state.model.applied):
+            return  # at SIGTERM, vLLM waits for a call that its workers will never answer
         began_s, failure = time.monotonic(), ""
         try:
             running = await self._engine.running()
