@@ -184,6 +184,7 @@ class ReloadQueue(_Queue):
         if ahead < self._ahead:
             self._idle_s = 0.0
         self._ahead = ahead
+        ahead -= max(sum(each.phase is Phase.WAITING for _, each in others) - wave, 0)  # restarts may all be stalled
         self._was_free = busy < wave and now_s >= self._began_s + SETTLE_S + 2 * lag_s
         is_next = ahead < wave - busy + self._idle_s // (IDLE_S + 2 * lag_s)
         return "" if self._was_free and is_next else "waits for its turn"
