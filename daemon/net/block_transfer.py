@@ -102,7 +102,7 @@ class BlockTransferDriver:
         self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(
-        self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False
+        self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False, within_site: bool = False
     ) -> dict[int, bytes]:
         """Return verified blocks of a version, leaving out those that no peer serves."""
         got: dict[int, bytes] = {}
@@ -110,7 +110,7 @@ class BlockTransferDriver:
         async def keep(block: int, data: Body) -> None:
             got[block] = bytes(data)
 
-        await self.download(manifest, numbers, digests, keep, pin=pin)
+        await self.download(manifest, numbers, digests, keep, pin=pin, within_site=within_site)
         return got
 
     async def download(
@@ -121,16 +121,18 @@ class BlockTransferDriver:
         consume: Callable[[int, Body], Awaitable[None]],
         *,
         pin: bool,
+        within_site: bool = False,
     ) -> int:
         """Pass verified blocks to `consume(number, data)` until all have come or every peer has refused.
 
-        Returns how many came. With `pin`, peers are asked to keep the version meanwhile.
+        Returns how many came. With `pin`, peers are asked to keep the version meanwhile. With `within_site`, only
+        peers of this node's site are asked.
         """
         blocks, left, count = self._swarm.blocks, set(numbers), 0
         async with self._download_locks.setdefault(manifest, asyncio.Lock()):
             job = self._jobs[manifest] = _Job(digests)
             try:
-                blocks.want(manifest, left, self._now(), pin=pin)
+                blocks.want(manifest, left, self._now(), pin=pin, within_site=within_site)
                 self._run_effects()
                 while not left <= blocks.unobtainable(manifest):
                     arrival = None

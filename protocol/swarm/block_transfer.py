@@ -40,6 +40,7 @@ class _Wanted:
     asked: set[int] = field(default_factory=set)
     refused: set[bytes] = field(default_factory=set)
     pin: bool = True
+    within_site: bool = False
 
 
 class BlockTransfer:
@@ -60,9 +61,11 @@ class BlockTransfer:
 
     # -- requests -------------------------------------------------------------------------------------------
 
-    def want(self, manifest: bytes, blocks: Iterable[int], now_s: float, *, pin: bool = True) -> None:
+    def want(
+        self, manifest: bytes, blocks: Iterable[int], now_s: float, *, pin: bool = True, within_site: bool = False
+    ) -> None:
         """Request blocks of a version. With `pin`, peers are asked to keep that version meanwhile."""
-        wanted = self._wanted.setdefault(manifest, _Wanted(set(), pin=pin))
+        wanted = self._wanted.setdefault(manifest, _Wanted(set(), pin=pin, within_site=within_site))
         wanted.blocks.update(blocks)
         self.request(now_s)
 
@@ -71,9 +74,10 @@ class BlockTransfer:
         self._wanted.pop(manifest, None)
         self._requests = {key: pending for key, pending in self._requests.items() if pending.manifest != manifest}
 
-    def holders(self, manifest: bytes) -> list[PeerState]:
+    def holders(self, manifest: bytes, *, within_site: bool = False) -> list[PeerState]:
         """Return the connected peers that advertise a version, nearest first."""
-        advertised = [peer for peer in self._peers.values() if self._advertises(peer, manifest)]
+        peers = (peer for peer in self._peers.values() if not within_site or peer.site == self._site)
+        advertised = [peer for peer in peers if self._advertises(peer, manifest)]
         return sorted(advertised, key=lambda peer: (peer.site != self._site, peer.path.min_rtt_s or 1.0, peer.number))
 
     def unobtainable(self, manifest: bytes) -> set[int]:
@@ -120,8 +124,9 @@ class BlockTransfer:
         heads = record.block_heads if peer.record is not None and record is not None else ()
         return any(head.manifest == manifest for head in heads)
 
-    @staticmethod
-    def _may_ask(peer: PeerState, wanted: _Wanted) -> bool:
+    def _may_ask(self, peer: PeerState, wanted: _Wanted) -> bool:
+        if wanted.within_site and peer.site != self._site:
+            return False
         return peer.record is not None and peer.node not in wanted.refused
 
     def _send_request(self, peer: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
