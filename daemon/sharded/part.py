@@ -70,6 +70,7 @@ class Part:
         self._layout = layout
         self._baseline = baseline
         self._keys: set[str] = set()
+        self._batches: list[list[PlacedBatch]] = []  # by rank
         self._size_bytes = self._known_bytes = 0
         self._stream: ChunkStream | None = None
         self._stream_stands = False
@@ -86,6 +87,7 @@ class Part:
         self._keys.update(batch.key for batch in placed)
         if len(self._keys) != expected:
             raise MessageError("a batch was announced twice")
+        self._batches.append(placed)
         known = (each for each in placed if self._baseline.has(each.key) or (self.slot and self.slot.has(each)))
         known_bytes = sum(batch.size for batch in known)
         self._size_bytes += sum(batch.size for batch in placed)
@@ -219,7 +221,8 @@ class Part:
         names = self._stored + (stream.names if stream else [])
         self._context.store.sync(names)
         kept_sums, sums = encoder.element_sums()
-        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums))
+        index = self._layout.table_of(self._batches).index(self._layout.layout)
+        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums), index)
         self._stored, self._stream_stands = [], stream is not None
         hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)
         return pack(

@@ -13,6 +13,7 @@ from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import Grant
+from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, verify
@@ -106,6 +107,26 @@ class TrainerNode:
             yield part
         finally:
             await finish(self._leave(part))
+
+    def share_version(self, stream: str) -> bytes | None:
+        """Return the manifest digest of the version that this node's share holds, if it has one that can be read."""
+        baseline = self._baselines.get(stream)
+        states = (baseline.pending, baseline.committed) if baseline else ()
+        return next(filter(None, (self._made_by(each.attempt) for each in states if each.extents)), None)
+
+    def share_pieces(self, manifest: bytes, number: int) -> list[tuple[int, bytes]]:
+        """Return the verified pieces of a version's block that are here, as (offset in the block, bytes) in order.
+
+        This blocks, and may be called in any thread. Batches that a publish has overwritten are left out.
+        """
+        version = self._gossip.manifests.get(manifest)
+        baseline = self._baselines.get(version.stream) if version else None
+        reader = baseline.reader(version.attempt) if version and baseline else None
+        return reader.pieces(number * BLOCK_BYTES, BLOCK_BYTES) if reader else []
+
+    def _made_by(self, attempt: bytes) -> bytes | None:
+        """Return the manifest digest of the version that a publish made."""
+        return next((name for name, each in reversed(self._gossip.manifests.items()) if each.attempt == attempt), None)
 
     def lost_chunks(self, stream: str) -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need."""
@@ -218,13 +239,14 @@ class TrainerNode:
 
     async def _free_unused(self, stream: str) -> None:
         baseline, latest = self._baselines[stream], self._gossip.head(stream)
+        baseline.drop_cache()
         if self._is_deleted(stream) or not self._driver.swarm.follows(stream) or self._is_whole_again(stream):
             self._driver.set_seeding(stream, seeding=False)
             self._layouts.pop(stream, None)
             await finish(asyncio.to_thread(self._baselines.pop(stream).destroy))
         elif latest is not None:
-            if latest.attempt == baseline.pending.attempt:
-                await finish(asyncio.to_thread(baseline.confirm, latest.attempt))
+            if baseline.pending.attempt and self._made_by(baseline.pending.attempt):
+                await finish(asyncio.to_thread(baseline.confirm, baseline.pending.attempt))
             if stream in self._driver.swarm.downloader.planner.seeding:
                 await self._drop_old_slots(self._replica(stream))
 

@@ -24,6 +24,7 @@ from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
 from ..undo_record import Undo
+from .pieces import ExtentIndex, ShareReader, checksum
 from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count
@@ -41,11 +42,8 @@ class State(msgspec.Struct, frozen=True):
     """The chunks that this node stored for it."""
     sums: bytes = b""
     """The batches' element sums, from `pack_sums`. An earlier release kept none."""
-
-
-def checksum(data: Bytes | bytes) -> bytes:
-    """Return the XXH3-128 of a batch."""
-    return bytes(xxhash.xxh3_128_digest(data if isinstance(data, bytes) else data.data))
+    extents: str = ""
+    """The name of the batches' `ExtentIndex`. Releases up to 0.3.0 kept none."""
 
 
 def pack_sums(sums: dict[str, bytes]) -> bytes:
@@ -77,6 +75,10 @@ class Baseline:
         self._addresses: dict[str, int] = {}
         self._checksums: dict[str, bytes] = {}
         self._sums: dict[str, bytes] = {}
+        self._written_index = ""
+        self._reader: tuple[State, ShareReader] | None = None
+        self.committed = self._read("committed")
+        """The version that the batches hold between publishes."""
         self.pending = self._read("pending")
         """A finished part whose version may or may not have been committed. Its attempt is empty if there is none."""
 
@@ -94,7 +96,8 @@ class Baseline:
             self._restore(*msgspec.msgpack.decode(body, type=tuple[list[str], list[int], Undo]))
         self._clear_undo()
         (self.folder / "pending").unlink(missing_ok=True)
-        self.pending, state = State(), self._read("committed")
+        self.pending, state = State(), self.committed
+        self.drop_cache()
         stored = set(self._stored_keys()) if state.attempt == attempt else set()
         self._checksums = {
             key: each for key, each in state.checksums.items() if key in stored and len(each) == _CHECKSUM_BYTES
@@ -102,10 +105,9 @@ class Baseline:
         sums = next(_intact([state.sums]), None) if stored else None
         self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
 
-    def prepare(self, state: State) -> None:
-        """Record a finished part."""
-        write_file(Files(), self.folder / "pending", msgspec.msgpack.encode(state), sync=False)
-        self.pending = state
+    def prepare(self, state: State, index: ExtentIndex | None = None) -> None:
+        """Record a finished part, and where its batches lie in its version."""
+        self.pending = self._write("pending", state, index)
 
     def confirm(self, attempt: bytes) -> None:
         """Make the pending part final if it belongs to the committed version with this publish id."""
@@ -113,7 +115,24 @@ class Baseline:
             self._clear_undo()
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / "pending").replace(self.folder / "committed")
-            self.pending = State()
+            self.committed, self.pending = self.pending, State()
+
+    def reader(self, attempt: bytes) -> ShareReader | None:
+        """Return a reader of the version with this publish id, if the batches hold it and their extents are known."""
+        state = next((each for each in (self.pending, self.committed) if each.attempt == attempt), None)
+        if state is None:
+            return None
+        known = self._reader
+        if known is None or known[0] is not state:
+            if (index := self._stored_index(state.extents)) is None:
+                return None
+            known = self._reader = state, ShareReader(self._data, state.checksums, ExtentIndex.decode(index))
+        return known[1]
+
+    def drop_cache(self) -> None:
+        """Free the memory that reading has taken."""
+        if self._reader is not None:
+            self._reader[1].drop_cache()
 
     @property
     def is_empty(self) -> bool:
@@ -180,7 +199,7 @@ class Baseline:
 
     def destroy(self) -> None:
         """Delete everything."""
-        self._mapped, self._addresses, self.pending = {}, {}, State()
+        self._mapped, self._addresses, self.pending, self.committed = {}, {}, State(), State()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -209,6 +228,24 @@ class Baseline:
         if len(self._mapped) < _KEPT_MAPPINGS:
             self._mapped[key], self._addresses[key] = batch, address_of(batch)
         return batch
+
+    def _stored_index(self, name: str) -> bytes | None:
+        with contextlib.suppress(OSError, ValueError):
+            data = (self.folder / f"extents-{name}").read_bytes()
+            return data if checksum(data).hex() == name else None
+        return None
+
+    def _write(self, name: str, state: State, index: ExtentIndex | None) -> State:
+        if index is not None:
+            state = msgspec.structs.replace(state, extents=index.name)
+            if index.name != self._written_index:  # an ordinary step moves no extent
+                for path in self.folder.glob("extents-*"):
+                    if path.name != f"extents-{self.committed.extents}":
+                        path.unlink()
+                write_file(Files(), self.folder / f"extents-{index.name}", index.encode(), sync=False)
+                self._written_index = index.name
+        write_file(Files(), self.folder / name, msgspec.msgpack.encode(state), sync=False)
+        return state
 
     def _read(self, name: str) -> State:
         try:

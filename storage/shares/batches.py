@@ -11,17 +11,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import Span
-from ...protocol.codec.encode.events import OFFSET, REGION
+from ...protocol.codec.encode.events import OFFSET, REGION, SIZE
 from ...protocol.codec.hashing.element_sum import range_sums
 from ...protocol.dtypes import BITS, Kind, width_bytes
 from ...protocol.errors import CodecError, MessageError
 from ...protocol.ids import digest
 from ...protocol.sharding.block_hashes import BlockHasher
 from ...protocol.sharding.records import BATCH_BYTES, Batch, padded
-from ...protocol.wire.layout import Role, decode_layout
+from ...protocol.wire.layout import Layout, Role, decode_layout, match_regions
 from ...protocol.wire.serialization import pack
 from ..checkpoint.mapped_files import Bytes
-from .intake import EDGES_AT
+from .intake import AT, BATCH, EDGES_AT
+from .pieces import ExtentIndex, region_positions
 
 _KEPT_RANKS: Final = 64
 
@@ -97,6 +98,17 @@ class BatchTable:
         self.order = positions.argsort()
         self.positions = positions[self.order]
         self._numbers = {key: number for number, key in enumerate(self.keys)}
+        self._index: ExtentIndex | None = None
+
+    def index(self, layout: Layout, other: Layout | None = None) -> ExtentIndex:
+        """Return where the batches of `layout` lie in it, or in another layout as far as that has their regions."""
+        if other is None:
+            self._index = self._index or self.index(layout, layout)
+            return self._index
+        regions = np.array(match_regions(other, layout), np.int64)[self.extents[:, REGION]]
+        rows = self.extents[:, [OFFSET, SIZE, BATCH, AT]][regions >= 0]
+        rows[:, 0] += other.derived(region_positions)[regions[regions >= 0]]
+        return ExtentIndex(self.keys, rows)
 
     def first_of(self, batches: Sequence[PlacedBatch]) -> int:
         """Return the number of a rank's first batch."""
