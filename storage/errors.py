@@ -63,6 +63,10 @@ class LoadInFullError(StorageError):
     """No delta connects two versions: their tensors differ in name, dtype or shape, or too much has changed."""
 
 
+class NotRetainedError(StorageError):
+    """Neither this node nor its peers have a version's metadata, or the patches that lead to it."""
+
+
 class NotComparableError(StorageError):
     """Two checkpoints whose tensors are not the same ones in the same dtypes."""
 

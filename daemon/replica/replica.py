@@ -62,6 +62,7 @@ from .pending import PendingChain, PendingVersion
 from .read_gate import ReadGate
 from .readers import Readers
 from .schedule import BuildSchedule
+from .version_reader import VersionReader
 from .versions import HeldVersions
 
 _log: Final = structlog.get_logger(__name__)
@@ -106,6 +107,7 @@ class Replica:
         scratch = Path(store.root).parent
         slots.use_scratch(scratch)
         self.metadata = MetadataReader(stream, driver.view, store)
+        self.reader = VersionReader(slots, store, driver, threads)
         self.builder = VersionBuilder(slots, store, threads=threads, verify_first=verify_first)
         self.base = LocalBase(stream, base, driver.view, store, threads)
         self.readers = Readers()

@@ -112,6 +112,11 @@ class ChainPlanner:
         chain = self._chain_to(target, FollowedStream(stream, held, self.following[stream].bad))
         return chain if self._bytes_left_of(chain) < _UNOBTAINABLE else None
 
+    def fetch_cost(self, patch: Transition) -> int | None:
+        """Return what a patch's missing chunks cost, in bytes from another site. None: it is bad or not on offer."""
+        following, cost = self.following.get(patch.stream), self._cost(patch)
+        return None if cost >= _UNOBTAINABLE or (following and patch.attempt in following.bad) else cost
+
     def follow_partial(self, stream: str, manifest: bytes) -> None:
         """Download only the patches that lead on from a partial copy of `manifest`, and build none. b"" ends this."""
         following = self.following.get(stream)

@@ -166,6 +166,7 @@ class Retention:
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
         pinned = view.planned(stream) | replica.schedule.needed() | self._protected.keys()
+        pinned |= replica.reader.patches.kept.keys()
         pinned |= {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
         of_readers: set[tuple[int, int]] = set()
         if limits is self._limits:  # not when the disk is full

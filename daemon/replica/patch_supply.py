@@ -1,0 +1,112 @@
+"""Fetch the patches and metadata of versions outside the planned chain, and keep them while they are in use.
+
+Locking: every method runs on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from ...protocol.swarm.patch_state import PatchState
+from ...protocol.wire.manifest import Transition
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import NotRetainedError
+from ...storage.parallel import for_each
+from ..net.driver import SwarmDriver
+from ..runtime.threads import finish
+
+STALL_S: Final = 30.0
+"""A download is given up after this long without a new chunk."""
+
+_POLL_S: Final = 0.05
+
+
+class PatchSupply:
+    """One stream's downloads for readers of other versions than the latest."""
+
+    def __init__(self, stream: str, driver: SwarmDriver, store: ChunkStore, threads: int) -> None:
+        self._stream = stream
+        self._driver = driver
+        self._store = store
+        self._threads = threads
+        self.kept: Counter[bytes] = Counter()
+        """The publish IDs that retention must leave alone."""
+
+    @contextmanager
+    def keeping(self, patches: Iterable[Transition]) -> Iterator[None]:
+        """Keep these patches while the context lasts."""
+        attempts = Counter(patch.attempt for patch in patches)
+        self.kept += attempts
+        try:
+            yield
+        finally:
+            self.kept -= attempts
+
+    async def fetch(self, patches: Sequence[Transition]) -> None:
+        """Return once the patches are stored. Raises NotRetainedError."""
+        following, added = self._driver.swarm.downloader.planner.following.get(self._stream), set[bytes]()
+
+        def left() -> int:
+            states = self._states(patches)
+            lacking = {state.attempt for state in states if not state.complete()}
+            if following is None or len(states) < len(patches):
+                raise NotRetainedError(f"a patch of {self._stream} is no longer announced")
+            if unwanted := lacking - following.restore:  # another user of the set may have ended its own request
+                added.update(unwanted)
+                self._driver.want_patches(self._stream, unwanted, ())
+            return len(lacking) + sum(state.missing_bytes() for state in states if state.attempt in lacking)
+
+        try:
+            await self._until_none(left, "patches")
+        finally:
+            if added:
+                self._driver.want_patches(self._stream, (), added)
+
+    async def patch_to(self, manifest: bytes) -> Transition:
+        """Return a patch to a version, once its metadata is stored. Raises NotRetainedError."""
+        driver, stream = self._driver, self._stream
+        if (patch := driver.view.transition_to(stream, manifest)) is not None:
+            return patch
+        following, added = driver.swarm.downloader.planner.following.get(stream), set[bytes]()
+
+        def left() -> int:
+            states = self._states(each for each in driver.swarm.gossip.routes(stream) if each.target == manifest)
+            if following is None or not states:
+                raise NotRetainedError(f"a version of {stream} is no longer announced")
+            if manifest not in following.metadata_of:
+                added.add(manifest)
+                driver.want_metadata(stream, following.metadata_of | added)
+            return min(state.missing_meta().bit_count() for state in states)
+
+        try:
+            while (patch := driver.view.transition_to(stream, manifest)) is None:
+                await self._until_none(left, "metadata")
+                await asyncio.sleep(0)
+        finally:
+            if added and following is not None:
+                driver.want_metadata(stream, following.metadata_of - added)
+        return patch
+
+    async def find_lost(self, patches: Iterable[Transition]) -> None:
+        """Check all chunks of some patches after one was found damaged, so that one download replaces them all."""
+        names = [name for state in self._states(patches) for name, _ in (*state.meta, *state.chunks.values())]
+        await finish(asyncio.to_thread(for_each, self._store.check, names, self._threads))
+        self._driver.rescan(self._stream)
+
+    def _states(self, patches: Iterable[Transition]) -> list[PatchState]:
+        known = self._driver.swarm.downloader.inventory.patches
+        return [known[patch.attempt] for patch in patches if patch.attempt in known]
+
+    async def _until_none(self, left: Callable[[], int], what: str) -> None:
+        last, deadline_s = 0, 0.0
+        while count := left():
+            if count != last:
+                last, deadline_s = count, time.monotonic() + STALL_S
+            elif time.monotonic() > deadline_s:
+                raise NotRetainedError(f"no connected peer supplies the {what} of a version of {self._stream}")
+            await asyncio.sleep(_POLL_S)

@@ -1,0 +1,362 @@
+"""Make blocks of any retained version from the nearest copy at any version, and the steps between the two.
+
+Joins, repairs, checkouts, rollbacks and trainer nodes' shares get their bytes here.
+
+Invariant: a block is handed out only if it matches the signed digest table. A copy is therefore read without a lock,
+and may be damaged or change meanwhile. What one copy does not give is asked of the next.
+
+Locking: the methods run on the event loop, and take no lock. Any number of reads may run at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from ...protocol.chain.shortest_path import NOTHING
+from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.chain.two_way_paths import Move, PathsTo
+from ...protocol.errors import ProtocolError
+from ...protocol.ids import short
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ...protocol.wire.manifest import Transition
+from ...storage.block_table import block_table
+from ...storage.checkpoint.mapped_files import Bytes
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError
+from ...storage.parallel import for_each
+from ...storage.patch.replay import Extent, Hop, Read, Replay
+from ...storage.slots.manager import StreamSlots
+from ...storage.slots.partial_copy import first_blocks
+from ...storage.verify import DIGEST_BYTES, block_digest
+from ..net.block_transfer import Body
+from ..net.driver import SwarmDriver
+from ..runtime.threads import finish
+from .building.patch_reader import chunk_readers, read_digests, read_layout
+from .patch_supply import PatchSupply
+
+_log: Final = structlog.get_logger(__name__)
+
+Sink = Callable[[int, memoryview], object]
+
+_THREAD_BLOCKS: Final = 16
+_MOST_BLOCKS: Final = 128
+"""A window has so many blocks for each thread, and so many at most. A read needs about twice that in memory."""
+
+_TRIES: Final = 6
+"""A window is asked of at most this many copies at each distance."""
+
+_APPLY_SHARE: Final = 64
+"""Applying this many bytes of a patch counts as much as downloading one from another site."""
+
+
+class Distance(IntEnum):
+    """Where a copy is. The value is the cost of sixteen of its bytes, in bytes from another site."""
+
+    LOCAL = 0
+    SITE = 1
+    SHARES = 2
+    FAR = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """Some or all bytes of the version `manifest`. A local one has `read`, and a `name` that tells it from others."""
+
+    manifest: bytes
+    distance: Distance = Distance.LOCAL
+    name: str = ""
+    read: Read = field(default=lambda *_: None, compare=False)
+
+    @classmethod
+    def of_files(cls, manifest: bytes, directory: Path, layout: Layout) -> Copy:
+        """Describe a checkpoint directory."""
+        return cls(manifest, name=str(directory), read=partial(_read_file, directory, layout))
+
+    @classmethod
+    def of_blocks(cls, manifest: bytes, blocks: Mapping[int, Body], layout: Layout) -> Copy:
+        """Describe blocks in memory, by their numbers."""
+        return cls(manifest, name="memory", read=partial(_read_block, blocks, layout.derived(first_blocks)))
+
+
+def _read_file(directory: Path, layout: Layout, file: int, offset: int, size: int) -> bytes | None:
+    try:
+        descriptor = os.open(directory / layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return os.pread(descriptor, size, offset)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+
+
+def _read_block(blocks: Mapping[int, Body], firsts: list[int], file: int, offset: int, size: int) -> memoryview | None:
+    data = blocks.get(firsts[file] + offset // BLOCK_BYTES)
+    return None if data is None else memoryview(data)[offset % BLOCK_BYTES :][:size]
+
+
+def blocks_of(extents: Iterable[Extent], layout: Layout) -> list[int]:
+    """Return the rising numbers of the blocks that some extents touch."""
+    firsts = layout.derived(first_blocks)
+    return sorted(
+        {
+            firsts[file] + index
+            for file, offset, size in extents
+            for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
+        }
+    )
+
+
+class VersionReader:
+    """Reads one stream's versions, whether or not this node has a copy of any."""
+
+    def __init__(self, slots: StreamSlots, store: ChunkStore, driver: SwarmDriver, threads: int) -> None:
+        self._slots = slots
+        self._stream = slots.stream
+        self._store = store
+        self._driver = driver
+        self.threads = threads
+        self.window_blocks = min(_THREAD_BLOCKS * threads, _MOST_BLOCKS)
+        self.patches = PatchSupply(slots.stream, driver, store, threads)
+        self.from_shares: Callable[[bytes, Sequence[int]], Awaitable[Mapping[int, Body]]] | None = None
+        """On a head, returns those blocks of a version that its trainer nodes' shares make up."""
+
+    async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
+        """Return a version's layout and digest table, fetching them if necessary. Raises NotRetainedError."""
+
+        def read(patch: Transition) -> tuple[Layout, bytes]:
+            return read_layout(self._store, patch), read_digests(self._store, patch)
+
+        for _ in range(_TRIES):
+            try:
+                return await asyncio.to_thread(read, await self.patches.patch_to(manifest))
+            except (ChunkMissingError, ChunkCorruptError):
+                self._driver.rescan(self._stream)
+        raise NotRetainedError(f"the chunk store keeps losing the metadata of a version of {self._stream}")
+
+    @asynccontextmanager
+    async def replay(self, source: bytes, target: bytes) -> AsyncIterator[Replay]:
+        """Fetch the patches between two versions, and keep them while the context lasts. Raises NotRetainedError."""
+        paths = self.paths_to(target)
+        if source not in paths.costs:
+            raise NotRetainedError(f"neither this node nor its peers retain the steps of {self._stream} that it needs")
+        path = paths.path(source)
+        with self.patches.keeping(move.patch for move in path):
+            yield await self.prepare(source, path)
+
+    @asynccontextmanager
+    async def reading(self, manifest: bytes, *, within_site: bool = False) -> AsyncIterator[Reading]:
+        """Read a version in several calls, which share the preparation of its patches. Raises NotRetainedError."""
+        with ExitStack() as kept:
+            yield Reading(self, manifest, *await self.metadata(manifest), kept, within_site=within_site)
+
+    async def blocks(
+        self,
+        manifest: bytes,
+        numbers: Iterable[int],
+        sink: Sink,
+        *,
+        within_site: bool = False,
+        copies: Sequence[Copy] = (),
+    ) -> list[int]:
+        """Do `Reading.blocks` once. Raises NotRetainedError if nobody has the version's metadata."""
+        async with self.reading(manifest, within_site=within_site) as reading:
+            return await reading.blocks(numbers, sink, copies)
+
+    # -- for `Reading` --------------------------------------------------------------------------------------
+
+    def paths_to(self, target: bytes, *, stored_forwards: bool = False) -> PathsTo:
+        """Plan with the patches that are stored or on offer. A snapshot counts only if it is stored."""
+        planner = self._driver.swarm.downloader.planner
+
+        def cost(move: Move) -> int | None:
+            missing = planner.fetch_cost(move.patch)
+            if missing is None or (missing and not move.start) or (stored_forwards and (missing or move.backward)):
+                return None
+            return missing + size_of(move.patch) // _APPLY_SHARE + 1
+
+        return PathsTo(target, self._driver.swarm.gossip.routes(self._stream), cost)
+
+    async def prepare(self, source: bytes, path: Sequence[Move]) -> Replay:
+        """Fetch what a path needs. Without a `source`, the replay starts from no bytes. Raises NotRetainedError."""
+        await self.patches.fetch([move.patch for move in path])
+        versions, leading = [source, *(move.end for move in path)], {move.patch.target: move.patch for move in path}
+        layouts = {NOTHING: Layout(())} | {slot.manifest: slot.layout for slot in self._slots.slots()}
+        for name in set(versions) - leading.keys() - layouts.keys():
+            leading[name] = await self.patches.patch_to(name)
+
+        def prepare() -> Replay:
+            layouts.update((name, read_layout(self._store, patch)) for name, patch in leading.items())
+            hops = []
+            for start, move in zip(versions, path, strict=False):
+                before, chunks = move.end if move.backward else start, list(chunk_readers(self._store, move.patch))
+                hops.append(Hop(layouts[before], layouts[move.patch.target], chunks, move.backward))
+            return Replay(layouts[source], hops, self.threads)
+
+        return await asyncio.to_thread(prepare)
+
+    def copies(self, target: bytes) -> Iterator[Copy]:
+        """Yield the copies that this node knows of. Some may be of other streams."""
+        swarm = self._driver.swarm
+        yield from (Copy.of_files(slot.manifest, slot.path, slot.layout) for slot in self._slots.slots())
+        yield Copy(NOTHING)
+        site = swarm.gossip.nodes[swarm.node].site
+        peers = {peer.node: record for peer in swarm.connected() if (record := swarm.gossip.nodes.get(peer.node))}
+        for record in peers.values():
+            distance = Distance.SITE if record.site == site else Distance.FAR
+            yield from (Copy(head.manifest, distance) for head in record.block_heads)
+        yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
+        sharded = (each for each in swarm.gossip.routes(self._stream) if len(each.parts) > 1)
+        if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
+            return
+        head = peers.get(newest.parts[0].node)
+        if self.from_shares is not None or (head is not None and head.site == site):
+            yield Copy(newest.target, Distance.SHARES)
+        if head is not None:  # it passes on the blocks of the shares and of its own peers
+            yield Copy(newest.target, Distance.FAR)
+            for record in swarm.presence.online().values():
+                yield from (Copy(each.manifest, Distance.FAR) for each in record.block_heads)
+
+    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Mapping[int, Body]:
+        """Return those verified blocks of a copy on other nodes that they supply."""
+        if copy.distance is Distance.SHARES and self.from_shares is not None:
+            return await self.from_shares(copy.manifest, numbers)
+        is_near = copy.distance is not Distance.FAR
+        return await self._driver.peers.blocks.fetch(copy.manifest, numbers, digests, within_site=is_near)
+
+    def note_read(self) -> None:
+        """Have the pages of slots that are rebuilt on demand dropped again."""
+        if self._slots.on_demand:
+            self._slots.note_read()
+
+
+class Reading:
+    """One version that is being read. One call at a time."""
+
+    def __init__(
+        self,
+        reader: VersionReader,
+        manifest: bytes,
+        layout: Layout,
+        digests: bytes,
+        kept: ExitStack,
+        *,
+        within_site: bool,
+    ) -> None:
+        self.manifest = manifest
+        self.layout = layout
+        self.digests = digests
+        self._reader = reader
+        self._kept = kept
+        self._within_site = within_site
+        self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
+        self._history: Replay | None = None
+        self._unreachable: set[bytes] = set()
+        self._attempts: set[bytes] = set()
+
+    async def blocks(self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = ()) -> list[int]:
+        """Pass verified blocks to `sink(number, data)`, and return the numbers of those that no copy gave.
+
+        `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
+        copies, besides the slots.
+        """
+        wanted, missing, size = sorted(set(numbers)), list[int](), self._reader.window_blocks
+        for at in range(0, len(wanted), size):
+            left, tried, tries = set(wanted[at : at + size]), set[Copy](), Counter[Distance]()
+            while left:
+                paths = self._reader.paths_to(self.manifest)
+                size_bytes = int(block_table(self.layout)[[*left, *wanted[at + size :]], 2].sum())
+                costs = {
+                    copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
+                    for copy in (*copies, *self._reader.copies(self.manifest))
+                    if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
+                    if copy.manifest not in self._unreachable
+                    if not (self._within_site and copy.distance is Distance.FAR)
+                }
+                if not costs:
+                    break
+                copy = min(costs, key=costs.__getitem__)
+                tries[copy.distance] += 1
+                if (made := await self._try(copy, paths.path(copy.manifest), sorted(left))) is not None:
+                    tried.add(copy)
+                    await finish(asyncio.to_thread(for_each, lambda b: sink(*b), made.items(), self._reader.threads))
+                    left -= made.keys()
+            missing += sorted(left)
+        return missing
+
+    async def _try(self, copy: Copy, path: Sequence[Move], numbers: list[int]) -> dict[int, memoryview] | None:
+        """Return the verified blocks that a copy gives, or None if it is worth another try."""
+        try:
+            return await self._make(copy, path, numbers)
+        except (ChunkMissingError, ChunkCorruptError):
+            self._replays.pop(copy.manifest, None)
+            await self._reader.patches.find_lost(move.patch for move in path)
+            return None
+        except (NotRetainedError, ProtocolError) as error:
+            _log.info("a copy cannot be used", copy=short(copy.manifest), reason=str(error))
+            self._unreachable.add(copy.manifest)
+            return {}
+
+    async def _make(self, copy: Copy, path: Sequence[Move], numbers: list[int]) -> dict[int, memoryview]:
+        reader, read = self._reader, copy.read
+        if copy.distance is not Distance.LOCAL and not path:
+            return {n: memoryview(data) for n, data in (await reader.download(copy, numbers, self.digests)).items()}
+        extents = [(file, offset, size) for file, offset, size in block_table(self.layout)[numbers].tolist()]
+        replay, digests = await self._replay_from(copy, path)
+        history = await self._stored_history() if any(move.backward for move in path) else None
+        otherwise = partial(_from_patches, history) if history else None
+        if copy.distance is Distance.LOCAL:
+            reader.note_read()
+        elif needed := blocks_of(await finish(asyncio.to_thread(replay.needs, extents)), replay.start):
+            read = Copy.of_blocks(copy.manifest, await reader.download(copy, needed, digests), replay.start).read
+        return await finish(asyncio.to_thread(lambda: self._verified(numbers, replay.make(extents, read, otherwise))))
+
+    async def _replay_from(self, copy: Copy, path: Sequence[Move]) -> tuple[Replay, bytes]:
+        """Return the replay from a copy, and the copy's digest table unless it is local. The last few are kept."""
+        if copy.manifest in self._replays:
+            replay, digests = self._replays.pop(copy.manifest)
+        else:
+            new = [move.patch for move in path if move.patch.attempt not in self._attempts]
+            self._attempts.update(patch.attempt for patch in new)
+            self._kept.enter_context(self._reader.patches.keeping(new))
+            replay, digests = await self._reader.prepare(copy.manifest, path), b""
+        if not digests and copy.distance is not Distance.LOCAL:
+            _, digests = await self._reader.metadata(copy.manifest)
+        self._replays = dict([*self._replays.items(), (copy.manifest, (replay, digests))][-_TRIES:])
+        return replay, digests
+
+    async def _stored_history(self) -> Replay | None:
+        """Return the longest stored chain to this version. It has the side files that later steps have replaced."""
+        if self._history is None:
+            paths = self._reader.paths_to(self.manifest, stored_forwards=True)
+            if path := paths.path(NOTHING if NOTHING in paths.costs else max(paths.costs, key=paths.costs.__getitem__)):
+                self._history = await self._reader.prepare(NOTHING, path)
+        return self._history
+
+    def _verified(self, numbers: Sequence[int], blocks: Sequence[Bytes | None]) -> dict[int, memoryview]:
+        good: dict[int, memoryview] = {}
+
+        def check(block: tuple[int, Bytes | None]) -> None:
+            number, data = block
+            if data is not None and self.digests.startswith(block_digest(data), DIGEST_BYTES * number):
+                good[number] = data.data
+
+        for_each(check, zip(numbers, blocks, strict=True), self._reader.threads)
+        return good
+
+
+def _from_patches(history: Replay, extents: Sequence[Extent]) -> Sequence[Bytes | None]:
+    try:
+        return history.make(extents, lambda *_: None)
+    except (ChunkMissingError, ChunkCorruptError):  # retention may delete them
+        return [None] * len(extents)

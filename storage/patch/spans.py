@@ -1,0 +1,60 @@
+"""Compute with sets of byte ranges, held as (n, 2) arrays of start and end.
+
+A *merged* array is sorted, and its ranges are not empty and do not touch each other.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+Numbers = NDArray[np.int64]
+Spans = NDArray[np.int64]
+
+
+def spans_of(starts: Numbers, sizes: Numbers) -> Spans:
+    """Return the ranges with these starts and sizes, in the given order."""
+    return np.column_stack((starts, starts + sizes))
+
+
+def size_of(spans: Spans) -> int:
+    """Return the sum of the ranges' sizes."""
+    return int((spans[:, 1] - spans[:, 0]).sum())
+
+
+def merged(*sets: Spans) -> Spans:
+    """Return the union of any ranges."""
+    spans = np.concatenate((np.empty((0, 2), np.int64), *sets))
+    spans = np.sort(spans[spans[:, 1] > spans[:, 0]], axis=0)
+    return _joined(spans, np.flatnonzero(spans[1:, 0] > spans[:-1, 1]))
+
+
+def coarse(spans: Spans, count: int) -> Spans:
+    """Cover merged ranges with at most `count` ranges, by closing the smallest gaps."""
+    return _joined(spans, np.sort(np.argsort(spans[:-1, 1] - spans[1:, 0])[: count - 1]))
+
+
+def _joined(spans: Spans, gaps: Numbers) -> Spans:
+    """Join sorted ranges, except after the rows `gaps`."""
+    return np.column_stack((spans[np.append(0, gaps + 1), 0], spans[np.append(gaps, -1), 1])) if len(spans) else spans
+
+
+def runs(firsts: Numbers, counts: Numbers) -> Numbers:
+    """Concatenate `counts[i]` consecutive numbers from each `firsts[i]`."""
+    numbers: Numbers = np.repeat(firsts - (np.cumsum(counts) - counts), counts) + np.arange(counts.sum())
+    return numbers
+
+
+def overlaps(spans: Spans, others: Spans) -> tuple[Numbers, Numbers, Spans]:
+    """Intersect any ranges with sorted, disjoint ones. Return each intersection's row in both, and its range."""
+    firsts = np.searchsorted(others[:, 1], spans[:, 0], "right")
+    counts = np.maximum(np.searchsorted(others[:, 0], spans[:, 1]) - firsts, 0)
+    own, other = np.repeat(np.arange(len(spans)), counts), runs(firsts, counts)
+    common = np.column_stack((np.maximum(spans[own, 0], others[other, 0]), np.minimum(spans[own, 1], others[other, 1])))
+    kept = common[:, 1] > common[:, 0]
+    return own[kept], other[kept], common[kept]
+
+
+def without(spans: Spans, others: Spans) -> Spans:
+    """Return the difference of two merged sets."""
+    return overlaps(spans, np.concatenate(([-1], others.ravel(), [np.iinfo(np.int64).max])).reshape(-1, 2))[2]
