@@ -12,6 +12,7 @@ from typing import Protocol
 from ...protocol.wire.layout import Layout
 from ...storage.pins import Checkout
 from ..client.schemas import (
+    Backlog,
     ClusterStreams,
     LeaseInfo,
     NextDelta,
@@ -183,6 +184,10 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         Raises UnknownVersionError when `start` is not held here or `end` is not to be had from it, and storage's
         LoadInFullError, also if a doubt other than `after_doubts` covers `start`.
         """
+        ...
+
+    async def backlog(self, stream: str, start: int | None) -> Backlog:
+        """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError."""
         ...
 
     async def sums(self, stream: str, version: int | None) -> TensorSums:

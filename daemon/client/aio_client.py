@@ -53,6 +53,7 @@ from .fleet import (
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .reading import not_arrived, open_tensors
 from .schemas import (
+    Backlog,
     ClusterStreams,
     NextDelta,
     NodeStatus,
@@ -469,6 +470,13 @@ class AsyncClient:
     async def _register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Report what a router on this host reaches, or remove it with None. Needs the publish right."""
         return await self._connection.ask(router_call(name, router))
+
+    async def _backlog(self, stream: str, start: int | None = None) -> Backlog | None:
+        """Return what lies between the files and the current version, or None if the daemon cannot say."""
+        try:
+            return await self._connection.ask(calls.backlog(stream, start))
+        except (UnknownRouteError, UnknownVersionError):
+            return None
 
     async def _turns(self, stream: str) -> FleetTurns:
         """List the engines of a stream that take turns to restart."""

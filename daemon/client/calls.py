@@ -23,6 +23,7 @@ from .errors import (
     UnknownRouteError,
 )
 from .schemas import (
+    Backlog,
     ClusterStreams,
     Doubt,
     LeaseInfo,
@@ -179,6 +180,11 @@ def relative_deltas() -> Iterator[None]:
 def sums(stream: str, number: int | None) -> ApiCall[TensorSums]:
     """The signed element sums of a version."""
     return ApiCall("GET", stream_path(stream, "sums"), TensorSums, {"version": number})
+
+
+def backlog(stream: str, start: int | None) -> ApiCall[Backlog]:
+    """What lies between the files, or a pending version, and the current version."""
+    return ApiCall("GET", stream_path(stream, "backlog"), Backlog, {"from": start})
 
 
 def lease(stream: str, number: int | None, ttl_s: float, group: Sequence[str]) -> ApiCall[LeaseInfo]:

@@ -64,6 +64,18 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it has steps instead of values."""
 
 
+class Backlog(msgspec.Struct, frozen=True, kw_only=True):
+    """Answer of GET …/backlog: what lies between a node's files and its current version."""
+
+    start: VersionInfo
+    """The version of the files, or the one that was asked for."""
+    end: VersionInfo
+    changed_files: list[str] | None
+    """The files without tensors that differ. Null unless relative deltas lead from `start` to `end`."""
+    busy: bool = False
+    """Whether the files cannot be brought forward until their readers have finished."""
+
+
 class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
     """Answer of GET …/sums: the signed element sums of a version."""
 

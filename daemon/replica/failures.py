@@ -43,6 +43,11 @@ class Failures:
         self.report_postponed(detail)
         self._busy = self.last
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether that is the last report."""
+        return self.last is not None and self.last is self._busy
+
     def forget_busy(self) -> None:
         """Take that report back, because no update is due any more."""
         if self.last is self._busy:

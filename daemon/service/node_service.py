@@ -35,6 +35,7 @@ from ..client.errors import (
     VersionNotRisingError,
 )
 from ..client.schemas import (
+    Backlog,
     Doubt,
     HeadInfo,
     LastError,
@@ -68,7 +69,16 @@ from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
 from .patch_info import PatchInspector
 from .readiness import readiness
-from .views import known_version, lease_info, peer_statuses, publish_result, slot_check, stream_files, version_info
+from .views import (
+    backlog_of,
+    known_version,
+    lease_info,
+    peer_statuses,
+    publish_result,
+    slot_check,
+    stream_files,
+    version_info,
+)
 
 _DETACHED_S: Final = 1.0
 """How long a lease outlives its connection. A daemon that closes the connection because it stops is gone by then."""
@@ -372,6 +382,10 @@ class NodeService:
     ) -> NextDelta | None:
         """Make a delta as soon as that is possible, or return None after `timeout_s`."""
         return await self._deltas.wait(self._replica(stream), start, end, timeout_s, after_doubts, relative=relative)
+
+    async def backlog(self, stream: str, start: int | None) -> Backlog:
+        """Describe the steps after a pending version, or after the files."""
+        return await backlog_of(self._replica(stream), start)
 
     async def sums(self, stream: str, version: int | None) -> TensorSums:
         """Return a version's signed element sums."""

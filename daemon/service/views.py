@@ -7,7 +7,17 @@ import time
 from ...protocol.swarm.peer import PeerState
 from ...protocol.wire.manifest import Manifest, NodeRecord
 from ...storage.slots.manager import Lease, Slot
-from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, StreamFiles, VersionInfo
+from ..client.errors import UnknownVersionError
+from ..client.schemas import (
+    Backlog,
+    LeaseInfo,
+    PeerHead,
+    PeerStatus,
+    PublishResult,
+    SlotCheck,
+    StreamFiles,
+    VersionInfo,
+)
 from ..net.driver import SwarmDriver
 from ..publish.version_encoder import Published
 from ..replica.pending import PendingVersion
@@ -41,6 +51,26 @@ def stream_files(replica: Replica) -> StreamFiles | None:
         pending_steps=len(replica.pending.steps),
         pending_bytes=replica.pending.size_bytes,
         rebuild_reason=replica.rebuilds.reason,
+    )
+
+
+async def backlog_of(replica: Replica, start: int | None) -> Backlog:
+    """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError."""
+    base = replica.pending.base()
+    chain: list[Slot | PendingVersion] = [base, *replica.pending.versions()] if base else []
+    first = next((each for each in chain if start in {None, each.version}), None)
+    if base is None or first is None:
+        raise UnknownVersionError(f"{replica.stream} has no such files or pending version here", remedy="")
+    last, changed = chain[-1], None
+    if first is last:
+        changed = list[str]()
+    elif first.epoch == last.epoch and (layout := await replica.metadata.layout_of(first.manifest)):
+        changed = await replica.metadata.changed_side_files(layout, first.manifest, last.manifest)
+    return Backlog(
+        start=version_info(replica, first),
+        end=version_info(replica, last),
+        changed_files=changed,
+        busy=replica.failures.is_busy or (replica.slots.count == 1 and replica.slots.leases.is_leased(base)),
     )
 
 

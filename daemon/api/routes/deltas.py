@@ -19,7 +19,7 @@ from ...client.errors import (
     UnsatisfiableRangeError,
     VersionNotReadyError,
 )
-from ...client.schemas import MAX_WAIT_S, NextDelta, TensorSums
+from ...client.schemas import MAX_WAIT_S, Backlog, NextDelta, TensorSums
 from ..backend import LocalService
 from ..ranges import serve_span, strong_etag
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -62,8 +62,14 @@ class SumsQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: _Number | None = None
 
 
+class BacklogQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query of GET …/backlog: from which version; without it, that of the files."""
+
+    start: _Number | None = msgspec.field(name="from", default=None)
+
+
 class DeltaEndpoint:
-    """GET …/delta, …/next-delta and …/sums."""
+    """GET …/delta, …/next-delta, …/sums and …/backlog."""
 
     def __init__(self, service: LocalService, sender: FileSender) -> None:
         self._service = service
@@ -119,7 +125,21 @@ class DeltaEndpoint:
                 TensorSums,
                 problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, LoadInFullError),
             ),
+            Endpoint(
+                "GET",
+                STREAM + "/backlog",
+                "What lies between the files and the current version",
+                self.backlog,
+                BacklogQuery,
+                Nothing,
+                Backlog,
+                problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError),
+            ),
         )
+
+    async def backlog(self, call: Call[BacklogQuery, Nothing]) -> Backlog:
+        """GET …/backlog."""
+        return await self._service.backlog(call.stream, call.query.start)
 
     async def sums(self, call: Call[SumsQuery, Nothing]) -> TensorSums:
         """GET …/sums."""
