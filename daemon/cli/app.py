@@ -18,6 +18,7 @@ from ..runtime.descriptors import raise_open_file_limit
 from ..runtime.signals import unwinding
 from .cluster import backup, keys, setup, streams
 from .cluster.control import control
+from .cluster.vouch import vouch
 from .compile import compile_kernels
 from .completion import completion
 from .console import printable
@@ -101,6 +102,7 @@ for _command in (
     keys.issuer,
     keys.publisher,
     control,
+    vouch,
     publish.publish,
     watch,
     pull.pull,

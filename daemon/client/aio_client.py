@@ -44,11 +44,13 @@ from .fleet import (
     RouterRegistration,
     Tunnels,
     Until,
+    Vouches,
     controllers_call,
     fleet_call,
     register_call,
     router_call,
     turns_call,
+    vouches_call,
 )
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .reading import not_arrived, open_tensors
@@ -481,6 +483,10 @@ class AsyncClient:
     async def _turns(self, stream: str) -> FleetTurns:
         """List the engines of a stream that take turns to restart."""
         return await self._connection.ask(turns_call(stream))
+
+    async def _vouches(self) -> Vouches:
+        """List the results of delta checks for which an issuer vouches."""
+        return await self._connection.ask(vouches_call())
 
     async def _controllers(self) -> Controllers:
         """List the nodes that may control generation."""

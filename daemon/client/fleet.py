@@ -10,7 +10,7 @@ from urllib.parse import quote
 import msgspec
 
 from ...protocol.ids import StreamName
-from ...protocol.wire.manifest import Cause, EngineState, Phase, Reload, ShortId
+from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
@@ -156,6 +156,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     restarting: bool = False
     """The engine is being started, and the gateway holds the requests that ask to wait."""
     turn: Turn | None = None
+    check: CheckResult | None = None
+    """What the engine's own delta checks have found."""
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):
@@ -225,6 +227,15 @@ class Controllers(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes to which it has granted the right, including those that have been away for too long to be listed."""
 
 
+class Vouches(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of GET /v1/vouches."""
+
+    vouched: list[CheckResult] = []
+    """The results of delta checks for which an issuer vouches. Nothing has passed in a withdrawn one."""
+    witnesses: list[str] = []
+    """On an issuer, the IDs of the nodes and invites whose results it takes over."""
+
+
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:
     """List the hosts of a stream."""
     return ApiCall("GET", stream_path(stream, "fleet"), FleetStatus)
@@ -255,6 +266,16 @@ def controllers_call() -> ApiCall[Controllers]:
 def grant_call(node: str, *, granted: bool) -> ApiCall[dict[str, Any]]:
     """Grant the right to control generation, or withdraw it."""
     return ApiCall("PUT" if granted else "DELETE", f"/v1/controllers/{quote(node, safe='')}", dict)
+
+
+def vouches_call() -> ApiCall[Vouches]:
+    """List the results of delta checks for which an issuer vouches."""
+    return ApiCall("GET", "/v1/vouches", Vouches)
+
+
+def witness_call(witness: str, *, granted: bool) -> ApiCall[dict[str, Any]]:
+    """Vouch for the delta checks of a node or of an invite's nodes, or withdraw that."""
+    return ApiCall("PUT" if granted else "DELETE", f"/v1/witnesses/{quote(witness, safe='')}", dict)
 
 
 class BarrierCall:

@@ -171,6 +171,8 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         manifest=target.manifest if all(each.manifest == target.manifest for each in drafts) else "",
         pending=any(each.pending for each in every),
         check=any(each.check for each in every),
+        kinds=tuple(kind for each in every for kind in each.kinds),
+        findings=tuple(found for each in every for found in each.findings),
         starved=any(each.starved for each in every),
         checked=sum(each.checked for each in every),
         repacked=sum(each.repacked for each in every),

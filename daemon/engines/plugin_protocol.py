@@ -199,6 +199,16 @@ class Holdings(msgspec.Struct, frozen=True, omit_defaults=True):
     """A draft's subfolder of the version, with a final slash."""
 
 
+class Findings(msgspec.Struct, frozen=True):
+    """What its own delta checks have shown about one model on one rank."""
+
+    key: str
+    """Equal wherever the checks must give the same result, or "" if that cannot be told."""
+    kinds: dict[str, bool] = {}
+    """For every kind of change, whether it needs no further check."""
+    failed: bool = False
+
+
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """One worker's reply. Failures are replies, because an exception in a worker can stop the engine."""
 
@@ -228,6 +238,10 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     elements: int = 0
     check: bool = False
     """The staged delta needs the delta check: no similar one has been compared with a full reload."""
+    kinds: tuple[str, ...] = ()
+    """With `check`, all kinds of change in that delta."""
+    findings: tuple[Findings, ...] = ()
+    """Of the target and its drafts, when `holdings` are requested. An older plugin sends none."""
     stale: tuple[str, ...] = ()
     """Modules that the delta check found different. Their weights are reloaded in every update."""
     asleep: bool = False

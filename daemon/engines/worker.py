@@ -43,6 +43,7 @@ from .plugin_protocol import (
     Continue,
     Describe,
     ErrorKind,
+    Findings,
     Forget,
     Holdings,
     Inspect,
@@ -81,6 +82,7 @@ class _Staged:
     reloaded: set[str]
     changed: frozenset[str]
     uncompared: set[str]
+    kinds: tuple[str, ...]
     refresh: Callable[[], None]
     relative: RelativeMap | str
     """The worker's `_relative` after the commit."""
@@ -124,6 +126,7 @@ class Worker(ABC):
         """What the model would hold of the inspected checkpoint."""
         self._holdings: tuple[Holdings, ...] = ()
         """What it held at its last calibration, with the causes of reloads."""
+        self._findings = Findings("")
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
@@ -261,7 +264,9 @@ class Worker(ABC):
                 return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in keys})
             case Describe(holdings=True):
                 device = self._map.device_path if self._map else ""
-                return msgspec.structs.replace(self._describe(), holdings=self._holdings, device=device)
+                return msgspec.structs.replace(
+                    self._describe(), holdings=self._holdings, device=device, findings=(self._findings,)
+                )
             case Describe():
                 pass
             case Continue():
@@ -390,6 +395,7 @@ class Worker(ABC):
                 causes, in_parts = weights.repacked_by_cause(), self.reloads_parts()
                 with aside():
                     weights.compile()
+                    self._findings = self._check.report()
                     if causes or weights is not self._inspected or not self._traced:
                         self._holdings = (holdings.report(self.model, weights, causes, reloads_parts=in_parts),)
                     else:
@@ -457,7 +463,8 @@ class Worker(ABC):
         reloaded, changed = weights.to_reload(delta), frozenset(delta)
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
-        return _Staged(writes, sample, reloaded, changed, uncompared, self.plan_refresh(), relative)
+        kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
+        return _Staged(writes, sample, reloaded, changed, uncompared, kinds, self.plan_refresh(), relative)
 
     def _prepared(self) -> RelativeMap:
         if isinstance(self._relative, str):
@@ -494,6 +501,7 @@ class Worker(ABC):
             repacked=len(staged.reloaded),
             text_only=self.text_only,
             check=bool(staged.uncompared),
+            kinds=staged.kinds,
             mismatched=staged.mismatched,
             buckets=staged.buckets,
             needs_files=staged.needs_files,

@@ -50,13 +50,19 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
         worker=status.engine == "none",
         restarting=status.restarting,
         turn=status.turn,
+        check=status.check,
     )
 
 
 async def _register(client: AsyncClient, name: str, current: Registration) -> None:
     """A daemon of an earlier release refuses the fields that it does not know, and names them."""
     later: dict[str, Any]
-    for later in {"problems": {}}, {"turn": None, "restarting": False}, {"guest_port": 0}, {"listen": ""}:
+    for later in (
+        {"problems": {}, "check": None},
+        {"turn": None, "restarting": False},
+        {"guest_port": 0},
+        {"listen": ""},
+    ):
         try:
             return await client.register_gateway(name, current)
         except InvalidRequestError as error:

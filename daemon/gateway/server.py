@@ -255,6 +255,7 @@ async def _leader(
     tasks = await stack.enter_async_context(_tasks())
     daemon = config.links.root / SOCKET if config.links else config.socket
     loader = Loader(engine, config.update, daemon, config.load_timeout_s, delta_check=config.delta_check)
+    loader.shared_check.ask = client._vouches  # noqa: SLF001
     updater = updater_type(
         engine,
         gate,

@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from ...protocol.wire.manifest import Reload
+from ...protocol.wire.manifest import CheckResult, Reload
 from ..client.fleet import Turn
 from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
@@ -93,6 +93,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """What is patched, reloaded and unused. None until a plugin has reported it."""
     replicas: int = 1
     """How many data-parallel ranks a request can choose from."""
+    check: CheckResult | None = None
+    """What the engine's own delta checks have found."""
 
     @property
     def faults(self) -> list[str]:
@@ -148,6 +150,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             restarting=gate.restarting and not gate.stopping,
             turn=mover.turn(),
             layout=mover.loader.layout,
+            check=mover.loader.shared_check.result,
             replicas=getattr(mover.context.engine, "ranks", 1),  # a driver that was written for a release may lack it
         )
 

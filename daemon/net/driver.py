@@ -35,7 +35,7 @@ from ...protocol.swarm.effects import (
     Withdraw,
 )
 from ...protocol.wire.encryption import open_blob
-from ...protocol.wire.manifest import EngineState, Head, Revocation, StreamRecord
+from ...protocol.wire.manifest import CheckResult, EngineState, Head, Revocation, StreamRecord
 from ...protocol.wire.messages import ObjectKind, Renew, Renewed
 from ...protocol.wire.signatures import object_digest
 from ...storage.catalog.database import Catalog
@@ -328,6 +328,17 @@ class SwarmDriver:
         """Advertise the streams that have a router on this host."""
         if streams != self._record.routing:
             self._record.routing = streams
+            self._announce_record()
+
+    @property
+    def catalog(self) -> Catalog:
+        """The node's catalog."""
+        return self._catalog
+
+    def set_checks(self, checks: tuple[CheckResult, ...], vouches: tuple[CheckResult, ...]) -> None:
+        """Advertise the results of this host's delta checks, and those for which this node vouches."""
+        if (checks, vouches) != (self._record.checks, self._record.vouches):
+            self._record.checks, self._record.vouches = checks, vouches
             self._announce_record()
 
     @property

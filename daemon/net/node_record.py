@@ -11,7 +11,7 @@ from typing import Final
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import FUTURE_S, LIVELY_S
 from ...protocol.gossip.state import MAX_STREAMS
-from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, EngineState, Head, NodeRecord
+from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, CheckResult, EngineState, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
@@ -62,6 +62,8 @@ class OwnRecord:
         self.seeding: tuple[str, ...] = ()
         self.routing: tuple[str, ...] = ()
         self.engines: tuple[EngineState, ...] = ()
+        self.checks: tuple[CheckResult, ...] = ()
+        self.vouches: tuple[CheckResult, ...] = ()
         granted = catalog.get(GRANTS) or b""
         self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
         self.membership = identity.membership
@@ -119,6 +121,8 @@ class OwnRecord:
             slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
             engines=self.engines,
             started_ms=self.started_ms,
+            checks=self.checks,
+            vouches=self.vouches,
         )
         return sign(record, own.node_key)
 

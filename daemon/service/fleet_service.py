@@ -29,6 +29,7 @@ from ..client.fleet import (
     Tunnels,
     Turn,
     Until,
+    Vouches,
 )
 from ..config.schema import Node
 from ..net.driver import SwarmDriver
@@ -41,6 +42,7 @@ from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
 from .served_streams import ServedStreams
+from .vouches import Vouching
 
 _FIRST_ROUND_S: Final = 2.0
 """How long the first query of a stream waits for all hosts to answer."""
@@ -78,6 +80,7 @@ class FleetService:
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
         self._rights = ControlRights(driver, identity)
+        self._vouching = Vouching(driver, driver.catalog)
         self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
         name = config.name or socket.gethostname()
         self._tree.local = LocalHost(identity.node_key, name, self._describe, self._wake, self.routing.reached)
@@ -85,8 +88,9 @@ class FleetService:
     # -- this host ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Take the engines whose registrations expire out of this node's record, until cancelled."""
+        """Keep the engines and the delta checks in this node's record current, until cancelled."""
         while True:
+            await self._vouching.refresh(self._gateways.checks())
             await asyncio.sleep(_EXPIRY_S)
             self._driver.set_engines(self._gateways.engines())
 
@@ -127,6 +131,14 @@ class FleetService:
     async def set_controller(self, node: str, *, granted: bool) -> None:
         """Grant the right to control generation, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
         await self._rights.change(node, granted=granted)
+
+    def vouches(self) -> Vouches:
+        """List the results of delta checks for which an issuer vouches."""
+        return self._vouching.status()
+
+    async def set_witness(self, witness: str, *, granted: bool) -> None:
+        """Name a witness of delta checks, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
+        await self._vouching.change(witness, granted=granted)
 
     def problems(self) -> list[str]:
         """Return what is wrong with this host's gateways and tunnels."""

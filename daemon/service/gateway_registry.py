@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ...protocol.wire.manifest import MAX_ENGINES, EngineState, Reload
+from ...protocol.wire.manifest import MAX_ENGINES, CheckResult, EngineState, Reload
 from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RELOAD, RESTART, GatewayReport, Order
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
@@ -28,6 +28,7 @@ class _Gateway:
     url: str
     local: LocalGateway | None
     engine: EngineState | None
+    check: CheckResult | None
 
 
 class GatewayRegistry:
@@ -77,6 +78,7 @@ class GatewayRegistry:
             url,
             _local(registration),
             registration.turn.state if registration.turn else None,
+            registration.check,
         )
         return {*before, *streams}
 
@@ -89,6 +91,10 @@ class GatewayRegistry:
         engines = [each.engine for _, each in sorted(self._live().items()) if each.engine][:MAX_ENGINES]
         telling = {each.stream: each for each in engines if each.cause}.values()
         return tuple(each if each in telling else msgspec.structs.replace(each, cause="") for each in engines)
+
+    def checks(self) -> list[CheckResult]:
+        """Return what the engines' own delta checks have found."""
+        return [each.check for each in self._live().values() if each.check]
 
     def local(self) -> dict[str, LocalGateway]:
         """Return the gateways whose address on this host is known, by URL."""

@@ -17,6 +17,8 @@ MAX_ROUTING: Final = 32
 MAX_CONTROLLERS: Final = 256
 MAX_LABEL: Final = 256
 MAX_ENGINES: Final = 32
+MAX_CHECKS: Final = 64
+MAX_KINDS: Final = 512
 MAX_CAUSE: Final = 200
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
@@ -140,6 +142,22 @@ class EngineState(msgspec.Struct, frozen=True, array_like=True):
     """Its epoch and version while it waits to reload. The oldest goes first."""
 
 
+class CheckResult(msgspec.Struct, frozen=True, array_like=True):
+    """What the delta checks of one engine found, on all its ranks."""
+
+    key: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+    """A digest of all that the result depends on, which includes the list of the kinds of change."""
+    passed: Annotated[bytes, msgspec.Meta(max_length=MAX_KINDS // 8)] = b""
+    """A little-endian bitmap of the kinds of change that need no further check."""
+    failed: bool = False
+    """A delta left some module different from a reload."""
+
+    @classmethod
+    def of(cls, key: bytes, passed: int, *, failed: bool) -> CheckResult:
+        """Return the result with these bits in its shortest form. A failed one has none."""
+        return cls(key, b"" if failed else passed.to_bytes((passed.bit_length() + 7) // 8, "little"), failed)
+
+
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A node's description of itself, signed by its own key. Only that node raises `serial`.
 
@@ -182,6 +200,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The engines on the node. Up to 0.3.0, only those that `patchswarm serve` runs."""
     started_ms: Counter = 0
     """The Unix time at which this incarnation began. Of two that run at once, the earlier one speaks for the node."""
+    checks: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
+    """What the engines on this node have found by themselves. Only issuers read it."""
+    vouches: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_CHECKS)] = ()
+    """The results on which every host may rely. It counts only in an issuer's record."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

@@ -23,6 +23,7 @@ from ...client.fleet import (
     RouterRegistration,
     Tunnels,
     Until,
+    Vouches,
 )
 from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
@@ -73,6 +74,14 @@ class FleetBackend(Protocol):
 
     async def set_controller(self, node: str, *, granted: bool) -> None:
         """Grant the right to control generation, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
+        ...
+
+    def vouches(self) -> Vouches:
+        """List the results of delta checks for which an issuer vouches."""
+        ...
+
+    async def set_witness(self, witness: str, *, granted: bool) -> None:
+        """Name a witness of delta checks, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
         ...
 
 
@@ -172,21 +181,32 @@ class FleetEndpoints:
                 Nothing,
                 Controllers,
             ),
+            Endpoint(
+                "GET",
+                "/v1/vouches",
+                "List the results of delta checks for which an issuer vouches",
+                self._vouches,
+                Nothing,
+                Nothing,
+                Vouches,
+            ),
             *(
                 Endpoint(
                     method,
-                    "/v1/controllers/{name}",
+                    f"/v1/{group}/{{name}}",
                     summary,
-                    self._set_controller,
+                    handler,
                     Nothing,
                     Nothing,
                     status=204,
                     problems=(InvalidRequestError, ForbiddenError),
                     right=Right.ADMIN,
                 )
-                for method, summary in (
-                    ("PUT", "Grant a node the right to control generation"),
-                    ("DELETE", "Withdraw this node's grant"),
+                for method, group, handler, summary in (
+                    ("PUT", "controllers", self._set_controller, "Grant a node the right to control generation"),
+                    ("DELETE", "controllers", self._set_controller, "Withdraw this node's grant"),
+                    ("PUT", "witnesses", self._set_witness, "Vouch for the delta checks of a node or an invite"),
+                    ("DELETE", "witnesses", self._set_witness, "Withdraw a witness and its results"),
                 )
             ),
         )
@@ -196,6 +216,12 @@ class FleetEndpoints:
 
     async def _set_controller(self, call: Call[Nothing, Nothing]) -> None:
         await self._node.hosts.set_controller(call.name, granted=call.request.method == "PUT")
+
+    async def _vouches(self, _call: Call[Nothing, Nothing]) -> Vouches:
+        return self._node.hosts.vouches()
+
+    async def _set_witness(self, call: Call[Nothing, Nothing]) -> None:
+        await self._node.hosts.set_witness(call.name, granted=call.request.method == "PUT")
 
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
         return await self._node.hosts.status(call.stream)

@@ -11,7 +11,7 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,7 @@ from ..placement.module_state import reachable_tensors
 from ..placement.parameter_patcher import WeightMap
 from ..placement.tensor_search import Key
 from ..placement.tracing import model_tensors, pattern, storage_id
+from ..plugin_protocol import Findings
 from ..slices import aside, breathe
 
 _log = logging.getLogger(__name__)
@@ -97,6 +98,7 @@ class DeltaCheck:
                 self._kinds[each.tensor] = pattern(each.tensor)
             else:
                 self._vectors.setdefault(each.tensor, []).append(each.parameter)
+        self._patterns = {name: pattern(name) for name in self._vectors}
 
     @property
     def stale(self) -> list[str]:
@@ -105,15 +107,39 @@ class DeltaCheck:
 
     def uncompared(self, tensors: Collection[str], *, reload: bool) -> set[str]:
         """Return the kinds of change in a delta that no comparison has covered. The first delta always has one."""
-        # Vectors such as norms change rarely, so each kind could cost another comparison. It is only worth it where
-        # their own module, or one above it, may derive a tensor.
+        kinds = self._name_kinds(tensors, self._deriving(tensors), reload=reload)
+        return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
+
+    def kinds(self, tensors: Collection[str], *, reload: bool) -> set[str]:
+        """Return all kinds of change in a delta, also those that need no comparison as far as this rank knows."""
+        return self._name_kinds(tensors, self._vectors.keys() & tensors, reload=reload)
+
+    def report(self) -> Findings:
+        """Return the findings for other hosts. A pass counts only if the engine had filled its caches before it."""
+        if self._file is None:
+            return Findings("")
+        found, tensors = self._findings, self._kinds.keys() | self._vectors.keys()
+        kinds: dict[str, bool] = {}
+        for reload in (False, True):
+            due = self._name_kinds(tensors, self._deriving(tensors), reload=reload) - found.compared
+            counts = self._warm <= found.derived and self.kinds((), reload=reload) <= found.compared
+            kinds |= {kind: counts and kind not in due for kind in self.kinds(tensors, reload=reload)}
+        key = blake3(repr((self._file.stem, sorted(self._warm))).encode()).hexdigest(16)
+        return Findings(key, kinds, failed=bool(found.stale))
+
+    def _deriving(self, tensors: Collection[str]) -> Iterator[str]:
+        """Yield the vectors whose own module, or one above it, may derive a tensor.
+
+        Vectors such as norms change rarely, so each kind could cost another comparison. Only these are worth it.
+        """
         deriving = {module for module, _ in self._warm | self._findings.derived}
-        kinds = {"", *(self._kinds.get(name, "") for name in tensors)}
         for name in self._vectors.keys() & tensors:
             if any(not deriving.isdisjoint(_enclosing(parameter)) for parameter in self._vectors[name]):
-                kinds.add(pattern(name))
-        kinds = {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
-        return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
+                yield name
+
+    def _name_kinds(self, tensors: Collection[str], vectors: Iterable[str], *, reload: bool) -> set[str]:
+        kinds = {"", *(self._kinds.get(name, "") for name in tensors), *(self._patterns[name] for name in vectors)}
+        return {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
 
     def has_new_caches(self) -> bool:
         """Return whether requests have filled caches that were empty in every comparison. Usually none was empty."""
@@ -176,6 +202,6 @@ def _cache_file(model: torch.nn.Module, weights: WeightMap, identity: str) -> Pa
         digest.update(f"{name} {type(module)} {type(getattr(module, 'quant_method', None))}".encode())
     for name, tensor in model_tensors(model).items():
         digest.update(f"{name} {tensor.dtype} {tensor.shape} {tensor.stride()}".encode())
-    digest.update(repr((weights.trace.placements, sorted(weights.repacked))).encode())
+    digest.update(repr((sorted(map(repr, weights.trace.placements)), sorted(weights.repacked))).encode())
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser())
     return cache / "patchswarm" / "delta-checks" / f"{digest.hexdigest(16)}.json"

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 import sglang
-import torch
 
+from ..checks.identity import identity
 from ..drafts import Draft, Drafts
 from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
@@ -23,7 +23,7 @@ from .reload import SglangRepacker, reading_only
 from .watchdog import extended
 
 _log = logging.getLogger(__name__)
-_SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_(?!.*(KEY|PORT|_IP$|_ID$))")
+_SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_")
 """Arguments and environment variables that can select kernels or weight layouts."""
 
 
@@ -42,9 +42,9 @@ class SglangWorker(Worker):
         self.moved = False
         """Whether a tensor has changed its address since the CUDA graphs were captured."""
         settings = {name: getattr(arguments, name) for name in dir(arguments) if _SETTING.search(name)} | os.environ
-        plain = sorted(each for each in settings.items() if _SETTING.search(each[0]) and isinstance(each[1], str | int))
-        device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
-        self.identity = f"sglang {sglang.__version__} {device} {plain}"
+        plain = dict(each for each in settings.items() if _SETTING.search(each[0]) and isinstance(each[1], str | int))
+        with contextlib.suppress(AttributeError):  # another release then repeats the delta check at each start
+            self.identity = identity(f"sglang {sglang.__version__}", [plain, runner.model_config.hf_config.to_dict()])
         self._scheduler = manager.scheduler
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal

@@ -73,7 +73,10 @@ def settings(config: Any, origin: str) -> str:
         config.model_config = copy.copy(config.model_config)
         config.model_config.model = ""
         factors = config.compute_hash()
-    text = json.dumps([factors, envs.compile_factors()], sort_keys=True, default=str)
+    # These change no compiled graph, but they do change how weights are loaded and held.
+    loading = [os.environ.get(name) for name in ("VLLM_RELOAD_MODE", "VLLM_ZENTORCH_WEIGHT_PREPACK")]
+    loading += [config.load_config.load_format, config.model_config.enforce_eager, config.parallel_config.worker_cls]
+    text = json.dumps([factors, envs.compile_factors(), loading], sort_keys=True, default=str)
     return text.replace(json.dumps(origin), '""').replace(json.dumps(config.model_config.model), '""')
 
 

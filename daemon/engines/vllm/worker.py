@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -13,6 +14,7 @@ import vllm
 from vllm.config import set_current_vllm_config
 
 from ..checkpoint import MappedCheckpoint
+from ..checks.identity import identity
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
@@ -36,9 +38,8 @@ class VllmWorker(Worker):
         self.repacker = VllmRepacker()
         self.kv_addresses = addresses_of(worker)
         self.text_only = not worker.model_config.is_multimodal_model
-        device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
-            self.identity = f"vllm {vllm.__version__} {device} {releases.settings(config, origin)}"
+            self.identity = identity(f"vllm {vllm.__version__}", json.loads(releases.settings(config, origin)))
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
         if problem := releases.model_refusal(self.model):
             self.forbidden = problem

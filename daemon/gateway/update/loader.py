@@ -43,6 +43,7 @@ from ..drivers.base import (
 )
 from ..version_policy import Applied
 from . import model_config
+from .shared_check import SharedCheck
 
 UpdateMode = Literal["auto", "delta", "full"]
 
@@ -110,6 +111,7 @@ class Loader:
     ) -> None:
         self.mode = mode
         self._delta_check = delta_check
+        self.shared_check = SharedCheck()
         self._engine = engine
         address = find_daemon(socket)
         self._socket = address if isinstance(address, str) else str(address.absolute())
@@ -212,6 +214,7 @@ class Loader:
     async def _read_layout(self) -> bool:
         """Ask the workers for `layout`. Return False if they hold only a part of the model."""
         replies = await self._engine.call_plugin(Describe(holdings=True))
+        self.shared_check.note(replies)
         found = await self._coverage(replies, self._settings)
         device = "; ".join(sorted({reply.device for reply in replies} - {""}))
         self.layout = msgspec.structs.replace(found.layout, device=device) if found else None
@@ -389,6 +392,7 @@ class Loader:
         """Examine an engine that may have restarted."""
         self._no_plugin = await self._engine.probe_plugin()
         self._base, self.layout, self.layout_due = {}, None, False
+        self.shared_check.note([])
         if not ((await self._engine.running()).label or "").isdecimal():
             self._loaded, self._dtypes, self._settings = {}, {}, {}
         if model := await self._engine.base_model():
@@ -438,6 +442,9 @@ class Loader:
         if reason := next((reply.needs_files for reply in replies if reply.needs_files), ""):
             raise EngineAnswerError(reason)
         check = self._delta_check and any(reply.check for reply in replies)
+        if check:
+            await self.update_layout()  # the workers' findings come with it, and must be current
+            check = self.layout_due or not await self.shared_check.covers(replies)
         if repacked := max(reply.repacked for reply in replies):
             reason = f"{repacked} tensors that the engine repacks are reloaded"
             return Plan("delta", reason, reload=True, check=check, relative=relative)

@@ -1,0 +1,88 @@
+"""The `vouch list`, `vouch grant` and `vouch withdraw` commands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ...config.home import Home
+from ...errors import BadInputError
+from .. import completers, console, options
+from ..connect import client_of
+from . import keys, setup
+
+if TYPE_CHECKING:
+    from ...client.client import Client
+
+_witness = click.argument("witness", shell_complete=completers.nodes)
+
+
+@click.group()
+def vouch() -> None:
+    """Choose the hosts whose delta checks spare all others theirs."""
+
+
+@vouch.command("list")
+@options.json
+@options.home
+@options.socket
+def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
+    """List the results for which an issuer vouches, and this node's witnesses."""
+    from ...client.fleet import vouches_call
+
+    found = client_of(home, socket)._ask(vouches_call())  # noqa: SLF001
+    if as_json:
+        console.print_json(found)
+        return
+    rows = [(each, "witness") for each in found.witnesses]
+    for each in found.vouched:
+        state = "failed" if each.failed else "passed" if each.passed else "withdrawn"
+        rows.append((each.key.hex(), f"check {state}"))
+    console.print_columns(("ID", "WHAT"), rows)
+
+
+@vouch.command()
+@_witness
+@options.json
+@options.home
+@options.socket
+def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Vouch for the delta checks of WITNESS, now and in future.
+
+    WITNESS is a node ID, 8 or more of its leading digits, or a join token, which stands for every host that joins with
+    it; '-' reads that from standard input. Run this on the head or another issuer, with its daemon.
+    """
+    _change(client_of(home, socket), witness, granted=True, as_json=as_json)
+
+
+@vouch.command()
+@_witness
+@options.json
+@options.home
+@options.socket
+def withdraw(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Take back a grant and its results. The engines that relied on them check their next delta."""
+    _change(client_of(home, socket), witness, granted=False, as_json=as_json)
+
+
+def _change(client: Client, witness: str, *, granted: bool, as_json: bool) -> None:
+    from ....protocol.wire.enrollment import TokenError, decode_token
+    from ...client.fleet import vouches_call, witness_call
+    from ...pki.issuers import invite_key_id
+
+    if witness == "-" or witness.lstrip().startswith("patchswarm"):
+        try:
+            name = invite_key_id(decode_token(setup.read_token(witness)).invite).hex()
+        except TokenError as error:
+            raise BadInputError(str(error)) from None
+    else:
+        known = client._ask(vouches_call()).witnesses  # noqa: SLF001
+        known += [client.node().node, *(each.node for each in client.peers())]
+        name = keys.node_id(witness, map(bytes.fromhex, known)).hex()
+    client._ask(witness_call(name, granted=granted))  # noqa: SLF001
+    if as_json:
+        console.print_json({"witness": name, "granted": granted})
+    else:
+        click.echo(f"this node {'vouches' if granted else 'no longer vouches'} for the delta checks of {name}")

@@ -1,0 +1,68 @@
+"""Combine the ranks' delta checks into one result for the fleet, and skip a check for which an issuer vouches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+import structlog
+
+from ....protocol.ids import digest
+from ....protocol.wire.manifest import MAX_KINDS, CheckResult
+from ...client.errors import LocalError
+from ...client.fleet import Vouches
+from ...engines.plugin_protocol import Reply
+
+_log: Final = structlog.get_logger(__name__)
+_ASK_S: Final = 10.0
+
+
+class SharedCheck:
+    """One engine's own result, and the vouch for it. The workers never learn of a vouch, so they cannot repeat it."""
+
+    def __init__(self) -> None:
+        self.ask: Callable[[], Awaitable[Vouches]] | None = None
+        self._own: CheckResult | None = None
+        self._bits: dict[str, int] = {}
+        self._vouch = CheckResult(b"")
+        self._logged: tuple[bytes, bool] | None = None
+
+    @property
+    def result(self) -> CheckResult | None:
+        """What the engine has found by itself, if anything."""
+        return self._own if self._own and (self._own.passed or self._own.failed) else None
+
+    def note(self, replies: Sequence[Reply]) -> None:
+        """Take the findings of all ranks. A kind of change has passed if it has on every rank that knows it."""
+        found = [each for reply in replies for each in reply.findings]
+        kinds = sorted({kind for each in found for kind in each.kinds})
+        self._own = None
+        if all(reply.findings for reply in replies) and all(each.key for each in found) and 0 < len(kinds) <= MAX_KINDS:
+            self._bits = {kind: 1 << number for number, kind in enumerate(kinds)}
+            key = digest(msgspec.json.encode([sorted(each.key for each in found), kinds]))[:16]
+            passed = sum(bit for kind, bit in self._bits.items() if all(each.kinds.get(kind, True) for each in found))
+            self._own = CheckResult.of(key, passed, failed=any(each.failed for each in found))
+
+    async def covers(self, staged: Sequence[Reply]) -> bool:
+        """Return whether a vouch replaces the check that these replies ask for. None does after an own failure."""
+        own = self._own
+        if own is None or own.failed or self.ask is None:
+            return False
+        # Only a withdrawal ends a vouch. A daemon's restart or a lost head must not make every engine reload.
+        with contextlib.suppress(LocalError, TimeoutError):
+            async with asyncio.timeout(_ASK_S):
+                self._vouch = next((each for each in (await self.ask()).vouched if each.key == own.key), self._vouch)
+        vouched = int.from_bytes(self._vouch.passed, "little") if self._vouch.key == own.key else 0
+        passed = vouched and vouched | int.from_bytes(own.passed, "little")
+        covered = all(passed & self._bits.get(kind, 0) for reply in staged for kind in reply.kinds)
+        if self._logged != (own.key, covered):
+            self._logged = own.key, covered
+            if covered:
+                _log.info("skipping the delta check, for which an issuer vouches", key=own.key.hex())
+            else:
+                remedy = "'patchswarm vouch grant' on the head lets one host's check serve all"
+                _log.info("this engine runs its own delta check", key=own.key.hex(), remedy=remedy)
+        return covered
