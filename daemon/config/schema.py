@@ -131,7 +131,13 @@ class Storage(Section, frozen=True):
         _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place."),
     ] = 2
     memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
-    retain_versions: Annotated[Count, _doc("Versions per stream whose chunks are kept for others to fetch.")] = 16
+    retain_versions: Annotated[
+        Count | Literal["auto"],
+        _doc(
+            "Versions per stream whose chunks are kept for others to fetch. 'auto' keeps 16, and older steps up to "
+            "retain_bytes or else 0.55 times the model's size."
+        ),
+    ] = "auto"
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
     retain_age_s: Annotated[
         Seconds, _doc("Age limit of those chunks in seconds, from when this daemon got them; 0 for no limit.")
@@ -170,6 +176,11 @@ class Storage(Section, frozen=True):
             "and 1 MiB."
         ),
     ] = 0.05
+
+    @property
+    def whole_versions(self) -> int:
+        """The number of versions of which every kind of patch is retained."""
+        return 16 if self.retain_versions == "auto" else self.retain_versions
 
 
 NOT_SERVED: Final = "!not-served"

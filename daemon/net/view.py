@@ -51,6 +51,14 @@ class View:
             if each.attempt in patches and not patches[each.attempt].missing_meta()
         ]
 
+    def entry_patches(self, stream: str) -> list[Transition]:
+        """Return the patches of a stream, without the cumulative ones that this node has deleted for their steps."""
+        known, patches = self._swarm.gossip.routes(stream), self._swarm.downloader.inventory.patches
+        bases = {each.target for each in known if each.kind is Route.BASE}
+        skips = (patches.get(each.attempt) for each in known if each.kind is Route.SKIP and each.source not in bases)
+        deleted = {each.attempt for each in skips if each is not None and each.missing_meta()}
+        return [each for each in known if each.attempt not in deleted]
+
     def complete(self, stream: str) -> list[Transition]:
         """Return the patches of a stream whose data and metadata chunks are all stored."""
         patches = self._swarm.downloader.inventory.patches

@@ -174,7 +174,7 @@ class Snapshots:
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
         await self._replace_lost_base()
-        routes = self._context.driver.swarm.gossip.routes(replica.stream)
+        routes = self._context.driver.view.entry_patches(replica.stream)
         for base in due_renewals(current.order, routes):
             self._renew(base, current)
         self._freeze(current)

@@ -1,12 +1,14 @@
 """Decide which patches stay on this host, and delete the chunks of the others.
 
 A host keeps the newest patches within its limits, and those that a planned chain or running work needs. The
-publisher also keeps complete chains to its retained versions, from a snapshot and from each registered base.
+publisher also keeps complete chains to its retained versions, from a snapshot and from each registered base. Unless
+a number of versions is configured, older steps then fill the room that the home is sized for.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,12 +19,13 @@ from typing import Final
 import structlog
 
 from ....protocol.chain.shortest_path import plan_route
-from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ....storage.files import Files
 from ....storage.retention_policy import Kept, Limits
 from ....storage.retention_policy import surplus as surplus_of
 from ...config.schema import Storage
@@ -36,6 +39,18 @@ SWEEP_S: Final = 600.0
 """For this long after startup, unreferenced chunks are kept in case their patch becomes known."""
 
 SWEEP_CHUNKS: Final = 256
+
+HOME_SHARE: Final = 1.2
+"""Older steps stay while all chunks take this many model sizes at most. The home is sized for 1.25."""
+
+STEPS_SHARE: Final = 0.55
+"""The limit for patches other than snapshots, so that a host still has room to download one."""
+
+_FREE_SHARE: Final = 0.1
+"""Older steps leave this much of the model's size free on the disk, for deltas and undo journals."""
+
+_MEMORY_PER_CHUNK: Final = 1024
+"""One chunk is retained for this many bytes of `storage.memory_limit`, which bounds the chunk tables."""
 
 
 def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
@@ -81,14 +96,64 @@ def surplus(
     versions = sorted({(each.epoch, each.version) for each in known.values()})
     newest = set(versions if limits.count is None else versions[len(versions) - min(limits.count, len(versions)) :])
     old = [each for each in known.values() if (each.epoch, each.version) not in newest and each.attempt not in pinned]
+    doomed = {each.attempt for each in old}
     rest = [
         Kept(each.attempt, (each.epoch, each.version), sum(part.size for part in each.parts), since.get(attempt, now))
         for attempt, each in known.items()
-        if each not in old
+        if attempt not in doomed
     ]
     over = surplus_of(rest, Limits(None, limits.size_bytes, limits.age_s), pinned, now)
     gone = [*old, *(known[each.key] for each in over)]
     return sorted(gone, key=lambda each: (each.epoch, each.version))
+
+
+def weak_shortcuts(known: Iterable[Transition], here: Sequence[Transition]) -> set[bytes]:
+    """Return the publish IDs of the cumulative patches that save less than half of their steps, which are `here`.
+
+    The home has no room for both, and only the steps help a host at any version.
+    """
+    steps, bases = {each.target: each for each in here if each.kind is Route.STEP}, registered_bases(known)
+    weak = set()
+    for patch in (each for each in here if each.kind is Route.SKIP and each.source not in bases):
+        at, left_bytes = patch.target, 2 * size_of(patch)
+        while at != patch.source and at in steps and left_bytes > 0:
+            at, left_bytes = steps[at].source, left_bytes - max(size_of(steps[at]), 1)
+        if at == patch.source and left_bytes > 0:
+            weak.add(patch.attempt)
+    return weak
+
+
+def fitting(
+    wanted: Iterable[Transition],
+    here: Sequence[Transition],
+    gone: Sequence[Transition],
+    storage: Storage,
+    model_bytes: int,
+    free_bytes: int,
+) -> set[bytes]:
+    """Return the publish IDs of the first `wanted` patches that fit beside those `here` that are not `gone`."""
+    counted: set[bytes] = set()
+
+    def added_bytes(patch: Transition) -> int:
+        blobs = {name: size for part in patch.parts for ref in part.blobs for name, size in ref.chunks}
+        new_bytes = sum(size for name, size in blobs.items() if name not in counted)
+        counted.update(blobs)
+        return size_of(patch) + new_bytes
+
+    doomed = {each.attempt for each in gone}
+    kept = [each for each in here if each.attempt not in doomed]
+    snapshot_bytes = sum(size_of(each) for each in kept if not each.source)
+    limit = storage.retain_bytes or min(HOME_SHARE * model_bytes, STEPS_SHARE * model_bytes + snapshot_bytes)
+    room = min(limit - sum(map(added_bytes, kept)), free_bytes + sum(map(size_of, gone)) - _FREE_SHARE * model_bytes)
+    chunks = sum(part.count for each in kept if each.source for part in each.parts)
+    spared = set()
+    for patch in wanted:
+        room -= added_bytes(patch)
+        chunks += sum(part.count for part in patch.parts)
+        if room < 0 or chunks * _MEMORY_PER_CHUNK > storage.memory_limit:
+            break
+        spared.add(patch.attempt)
+    return spared
 
 
 def delete_chunks(
@@ -128,6 +193,7 @@ class Retention:
         self._publisher = publisher
         self.set_limits(storage)
         self._since: dict[str, dict[bytes, float]] = {}
+        self._described: dict[str, set[bytes]] = {}  # by stream, the patches of which only the metadata was kept
         self._unclaimed = set(store.names())  # found at startup and not yet checked by `sweep`
         self._began_s = time.monotonic()
         self._protected: Counter[bytes] = Counter()
@@ -144,7 +210,8 @@ class Retention:
 
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
-        self._limits = Limits(storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None)
+        self._storage = storage
+        self._limits = Limits(storage.whole_versions, storage.retain_bytes or None, storage.retain_age_s or None)
 
     async def run(self, replica: Replica) -> None:
         """Delete what is over the limits in one stream."""
@@ -157,7 +224,9 @@ class Retention:
 
     async def _delete(self, replica: Replica, limits: Limits) -> None:
         gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
-        stream = replica.stream
+        stream, is_full = replica.stream, limits is not self._limits
+        by_bytes = self._storage.retain_versions == "auto" and not is_full
+        free_bytes = await asyncio.to_thread(Files().free_bytes, self._store.root) if by_bytes else 0
         head = gossip.head_digest(stream)
         if head is None:
             return
@@ -169,26 +238,45 @@ class Retention:
         pinned |= replica.reader.patches.kept.keys()
         pinned |= {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
         of_readers: set[tuple[int, int]] = set()
-        if limits is self._limits:  # not when the disk is full
+        if not is_full:
             of_readers, steps = replica.rebuilds.catch_up.needed(here, replica.rebuilds.being_read())
             pinned |= {step.attempt for step in steps}
         # Each trainer node is the origin of its own parts.
         is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
+        weak = weak_shortcuts(known, here) if is_origin and by_bytes else set()
         if is_origin:
-            pinned |= entry_routes(known, head)
+            pinned |= entry_routes([each for each in view.entry_patches(stream) if each.attempt not in weak], head)
             if any(len(each.parts) > 1 for each in known):
                 pinned |= {each.attempt for each in bootstrap_chain(known, head)}
-            if limits is self._limits:  # not when the disk is full
+            if not is_full:
                 pinned |= view.needed_by_joiners(stream)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
         if is_origin and gone:
-            needed = rollback_chains(known, here, gone, limits)
+            needed = rollback_chains(known, [each for each in here if each.attempt not in weak], gone, limits)
             gone = [each for each in gone if each.attempt not in needed]
-        if not gone:
-            return
-        # Keep the metadata of the versions that slots or readers hold. Verification and deltas need it.
-        held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
-        kept = [each for each in known if each not in gone or each.target in held or each.order in of_readers]
+        if by_bytes and gone:
+            young = [each for each in reversed(gone) if now - since[each.attempt] <= (limits.age_s or math.inf)]
+            shortcuts = weak and weak & entry_routes(here, head)
+            wanted = [each for each in young if each.kind is Route.STEP and each.source]
+            wanted += [each for each in young if each.attempt in shortcuts]
+            spared = fitting(wanted, here, gone, self._storage, gossip.manifests[head].size, free_bytes)
+            gone = [each for each in gone if each.attempt not in spared]
+        if gone:
+            # Verification, deltas and steps taken backwards need the metadata of the version that they start from.
+            doomed = {each.attempt for each in gone}
+            held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
+            held |= {each.source for each in here if each.kind is Route.STEP and each.attempt not in doomed}
+            held |= {each.target for each in known if each.order in of_readers}
+            earlier = self._described.get(stream, set()) - since.keys() - pinned
+            await self._remove(stream, gone + [each for each in known if each.attempt in earlier], held)
+
+    async def _remove(self, stream: str, gone: list[Transition], held: set[bytes]) -> None:
+        """Delete patches, except the metadata that only they have of the versions in `held`."""
+        doomed, known = {each.attempt for each in gone}, self._driver.swarm.gossip.routes(stream)
+        steps = (each for each in self._driver.view.with_metadata(stream) if each.kind is Route.STEP)
+        held = held - {each.target for each in steps if each.attempt not in doomed}
+        described = self._described[stream] = {each.attempt for each in gone if each.target in held}
+        kept = [each for each in known if each.attempt not in doomed or each.attempt in described]
         patches = self._driver.swarm.downloader.inventory.patches
         named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
         count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 from support.versions import Publisher
 
-from patchswarm.daemon.replica.upkeep.retention import delete_chunks, entry_routes, surplus
+from patchswarm.daemon.config.schema import Storage
+from patchswarm.daemon.replica.upkeep.retention import delete_chunks, entry_routes, fitting, surplus, weak_shortcuts
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
@@ -69,6 +70,34 @@ def test_entry_chains_are_the_cheapest_from_nothing_and_from_each_base(versions)
     full = Publisher(seed=9).version(6, node=NODE, chunks=1, size=100)
     shortcut = full.transition.__class__("qwen", 1, 6, Route.FULL, b"", head, full.attempt, full.transition.parts)
     assert entry_routes([*transitions, shortcut], head) == {full.attempt}
+
+
+def test_older_steps_fill_the_room_with_their_metadata(versions):
+    snapshot, *steps = (each.transition for each in versions)
+    step_bytes = sum(map(len, (versions[1].chunks | versions[1].lists).values()))
+
+    def spared(model_bytes, free_bytes=1 << 40, also=(), **storage):
+        found = fitting(steps[3::-1], [*also, *steps], steps[:4], Storage(**storage), model_bytes, free_bytes)
+        return [each.version for each in steps if each.attempt in found]
+
+    assert spared((3 * step_bytes + 50) / 0.55) == [4, 5]
+    assert spared((3 * step_bytes - 50) / 0.55) == [5]
+    assert spared(135_000) == [2, 3, 4, 5]
+    assert spared(135_000, also=[snapshot]) == [4, 5]
+    assert spared(135_000, free_bytes=6_000) == [5]
+    assert spared(135_000, retain_bytes=2 * step_bytes + 50) == [5]
+    assert spared(135_000, memory_limit=9 * 1024) == [4, 5]
+
+
+def test_a_cumulative_patch_gives_way_only_to_stored_steps_of_about_its_size(versions):
+    def is_weak(size, steps):
+        skip = Publisher(seed=9).version(6, node=NODE, source=versions[0].digest, kind=Route.SKIP, chunks=1, size=size)
+        here = [replace(skip.transition, target=versions[-1].digest), *(each.transition for each in steps)]
+        return weak_shortcuts(here, here) == {skip.attempt}
+
+    assert is_weak(14_000, versions)
+    assert not is_weak(7_000, versions)
+    assert not is_weak(14_000, versions[2:])
 
 
 # -- deleting ------------------------------------------------------------------------------------------------
