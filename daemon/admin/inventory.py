@@ -16,6 +16,7 @@ from typing import Final
 from ...storage.slots.disk.root import MARKER_NAME
 from ...storage.slots.disk.state import STATE_NAME
 from ..config.home import RESTORED, SERVE, TOKENS, WATCH
+from ..runtime import home_holder
 from ..trainer import staging
 
 _FILE: Final = r"\w[\w.-]*"
@@ -73,7 +74,7 @@ KINDS: Final = (
     Kind(name="configuration", paths=("config.toml",), saved=(r"config\.toml",)),
     Kind(name="tokens", paths=("group-token", *TOKENS), saved=("group-token", *TOKENS)),
     Kind(name="restore marker", paths=(RESTORED,)),
-    Kind(name="lock", paths=("lock",)),
+    Kind(name="lock", paths=("lock", home_holder.NAME)),
 )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ..client.discovery import find_daemon
 from ..config.home import Home
+from ..runtime import home_holder
 
 if TYPE_CHECKING:
     from ..client.client import Client
@@ -29,6 +30,17 @@ def socket_of(home: Home, socket: Path | None) -> Path:
     if socket is None:
         config_of(home)  # a command says what is wrong with its home, instead of trying the default socket
     return Path(find_daemon(socket, home=home.root))
+
+
+def require_here(home: Home, socket: Path | None) -> None:
+    """Raise ElsewhereError if a command would wait for a daemon that runs on another machine."""
+    path = Path(find_daemon(socket, home=home.root))
+    root = path.parent if socket else home.root
+    if home_holder.other_machine(root):
+        from ..client.probe import ask
+
+        if ask(path, "healthz"):  # a sandbox may have a kernel of its own, and still reach the socket
+            home_holder.refuse_if_elsewhere(root)
 
 
 def client_of(home: Home, socket: Path | None) -> Client:

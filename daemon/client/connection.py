@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from ..errors import BadInputError
+from ..runtime import home_holder
 from . import discovery
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
 from .schemas import Problem
@@ -130,6 +131,11 @@ class DaemonAddress:
                 f"{self}: no permission to use this socket", remedy="run as its owner or in its group"
             )
         reason = error.strerror or str(error) or type(error).__name__
+        if self.path and (machine := home_holder.other_machine(self.path.parent)) not in {"", os.uname().nodename}:
+            return NotRunningError(
+                f"{self}: no daemon answers here ({reason}), and this home was last used on another machine, {machine}",
+                remedy=f"run this there, or {home_holder.REMEDY}",
+            )
         return NotRunningError(f"{self}: no daemon answers here ({reason})")
 
     def _connect(self, descriptors: list[int] | None) -> http.client.HTTPConnection:

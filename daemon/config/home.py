@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from ..errors import HomeError, InUseError, reason
+from ..runtime import home_holder
 from ..runtime.file_lock import alone
 
 FORMAT: Final = 1
@@ -33,7 +34,7 @@ WATCH: Final = "watch"
 """The folder in which `patchswarm watch` keeps its state."""
 SERVE: Final = "serve"
 """The folder in which `patchswarm serve` keeps the folders that its engines start on."""
-_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", "group-token", RESTORED, *TOKENS}
+_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", home_holder.NAME, "group-token", RESTORED, *TOKENS}
 _VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
 """Entries that file systems create at the root of an empty volume."""
 
@@ -154,7 +155,7 @@ class Home:
     def _abandon(self, created: bool) -> None:
         for folder in (self.keys, self.invites):
             shutil.rmtree(folder, ignore_errors=True)
-        for name in ("config.toml", "lock", *TOKENS):
+        for name in ("config.toml", "lock", home_holder.NAME, *TOKENS):
             (self.root / name).unlink(missing_ok=True)
         if created:
             with contextlib.suppress(OSError):  # something else was put here meanwhile: leave it
@@ -165,13 +166,15 @@ class Home:
         """Lock the home. Raises InUseError naming the holder. The kernel releases the lock on any exit."""
 
         def unusable(error: OSError) -> HomeError:
-            return HomeError(f"{self.lock_file}: cannot open it: {reason(error)}")
+            return HomeError(f"{self.lock_file}: cannot open and lock it: {reason(error)}")
 
         def taken(handle: int) -> InUseError:
+            holder = home_holder.refuse_if_elsewhere(self.root)
+            where = f" on {holder.machine}" if holder and holder.machine not in {"", os.uname().nodename} else ""
             pid = os.pread(handle, 32, 0).decode(errors="replace").strip() or "unknown"
-            return InUseError(f"{self.root}: in use by process {pid}; stop it first, or choose another --home")
+            return InUseError(f"{self.root}: in use by process {pid}{where}; stop it first, or choose another --home")
 
-        with alone(self.lock_file, unusable=unusable, taken=taken) as handle:
+        with alone(self.lock_file, unusable=unusable, taken=taken) as handle, home_holder.holding(self.root):
             os.ftruncate(handle, 0)
             os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
             self.return_to_owner()

@@ -29,6 +29,8 @@ def alone(
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise taken(handle) from None
+        except OSError as error:  # some shared file systems are mounted without locks
+            raise unusable(error) from None
         yield handle
     finally:
         os.close(handle)

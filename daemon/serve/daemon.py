@@ -21,6 +21,7 @@ from ..client.fleet import Registration
 from ..config.home import Home
 from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError
+from ..runtime import home_holder
 from .base import Repository
 from .processes import Process, Processes, child_environment, describe_exit
 
@@ -95,11 +96,21 @@ class DaemonSupervisor:
         if not _is_locked(self._home):
             return
         tell_of_foreign_daemon(self._stream, self._base)
-        seen_s = time.monotonic()
+        seen_s = here_s = time.monotonic()
         while time.monotonic() - seen_s < _TAKE_OVER_S and self._home.is_initialised():
             await asyncio.sleep(_POLL_S)
-            if await self._answers() or _is_locked(self._home):
+            if await self._answers():
+                seen_s = here_s = time.monotonic()
+            elif _is_locked(self._home):
+                holder = await asyncio.to_thread(home_holder.refuse_if_elsewhere, self._home.root)
                 seen_s = time.monotonic()
+                if holder and holder.is_here:
+                    here_s = seen_s
+                elif seen_s - here_s > _HUNG_S:  # an earlier release, or a dead machine whose lock the server keeps
+                    where = holder.machine if holder else "another machine"
+                    raise home_holder.ElsewhereError(
+                        f"{self._home.root}: locked by a process that does not answer here, probably on {where}"
+                    )
 
     async def _run_once(self) -> int | None:
         """Return the daemon's exit code, or None if it hung."""

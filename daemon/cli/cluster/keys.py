@@ -163,6 +163,7 @@ def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -
     from ...config.schema import Config
     from ...errors import InUseError
     from ...pki import revocation
+    from ...runtime.home_holder import ElsewhereError
 
     try:
         local.spread(Config.load(home).local.socket, kind, data)
@@ -170,6 +171,8 @@ def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -
         try:
             with home.lock():
                 revocation.keep(home, kind, data)
+        except ElsewhereError:
+            raise
         except InUseError:
             raise RefusedError("this home's daemon is starting or stopping: try again") from None
         return False

@@ -151,6 +151,7 @@ def gateway(*, engine_urls: tuple[str, ...], home: str, socket: Path | None, as_
     place = Home.at(home)
     config = connect.config_of(place) if socket is None or place.is_initialised() else Config()
     settings = section_of(config.gateway, given | {"engine_url": engine_urls[0] if engine_urls else None})
+    connect.require_here(place, socket)
     run(settings, connect.socket_of(place, socket), config.log, "json" if as_json else None)
 
 

@@ -11,7 +11,7 @@ from ...config.home import Home
 from ...config.units import parse_address
 from ...errors import BadInputError
 from .. import options
-from ..connect import config_of, socket_of
+from ..connect import config_of, require_here, socket_of
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 
@@ -113,6 +113,7 @@ def route(
         if any(source(name) is click.core.ParameterSource.COMMANDLINE for name in {"listen", *settings} - {"ca_file"}):
             raise BadInputError("your own HAProxy's settings come from its haproxy.cfg: give them to --print-config")
     config = config_of(home) if socket is None or home.is_initialised() else Config()
+    require_here(home, socket)
     logs.configure(config.log.level, "json" if as_json else config.log.format)
     allows = DialPolicy(config.node).allows
     asyncio.run(main.route(socket_of(home, socket), stream, router, haproxy_socket, allows, max_lag))

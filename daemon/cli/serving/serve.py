@@ -13,6 +13,7 @@ import click
 
 from ...config.home import Home
 from ...errors import BadInputError, HomeError, InUseError, RefusedError
+from ...runtime.home_holder import ElsewhereError
 from .. import connect, console, options
 from ..cluster import setup
 from .gateway import gateway, section_of
@@ -174,6 +175,7 @@ def serve(
         return made
 
     # All that can be refused comes before the join, which may spend a token's only use.
+    connect.require_here(home, socket)
     config = connect.config_of(home) if home.is_initialised() else Config()
     early = gateway_config(config, home.root)
     command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))
@@ -193,6 +195,7 @@ def serve(
     _report_support(command)
 
     if home.is_initialised():
+        config = connect.config_of(home)  # another serve may have joined meanwhile
         _check_joined(home, config, token, joining)
     elif token:
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
@@ -278,6 +281,8 @@ def _join(
             served_streams.save(home.root, streams)
             rebuild = config.storage.rebuild
             structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)
+        except ElsewhereError:
+            raise
         except (InUseError, HomeError) as error:
             if not (home.is_initialised() or (isinstance(error, InUseError) and time.monotonic() < until_s)):
                 raise
