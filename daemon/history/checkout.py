@@ -1,39 +1,42 @@
-"""Rebuild an older version outside the slots, from a snapshot or a local copy plus the patches after it."""
+"""Make an older version outside the slots.
+
+A stored chain from a snapshot or an earlier local copy is applied as in a slot. Otherwise the blocks come from the
+nearest copy at any version. Patches with several bands do not apply backwards, so the last resort is to fetch a chain.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from ...protocol.wire.manifest import Manifest, Transition
+from ...storage.block_table import block_table
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import BaseSource, verify_base
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError
-from ...storage.files import Files
-from ...storage.parallel import for_each
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError, SlotGoneError
+from ...storage.files import Files, named, remove_tree
 from ...storage.pins import Checkout, VersionId
+from ...storage.slots.disk.relayout import make_anew
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
 from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
 from ..publish.bases import Bases
 from ..publish.context import PublishContext
+from ..replica import patch_supply
 from ..replica.building.builder import VersionBuilder
 from ..replica.building.patch_reader import read_digests
+from ..replica.copies import Copy
 from ..replica.replica import Replica
 from ..replica.schedule import wait_briefly
 from ..replica.upkeep.retention import Retention
 from ..runtime.threads import finish
 
-STALL_S: Final = 30.0
-"""A download of old patches is given up after this long without a new chunk."""
-
-_POLL_S: Final = 0.05
+STALL_S: Final = patch_supply.STALL_S
 
 
 class CheckoutBuilder:
@@ -42,7 +45,7 @@ class CheckoutBuilder:
     def __init__(self, context: PublishContext, retention: Retention, space: Space, config: Config) -> None:
         self._context = context
         self._driver = context.driver
-        self._retention = retention
+        del retention  # each replica's reader keeps the patches that are in use
         self._space = space
         self._config = config
 
@@ -81,13 +84,14 @@ class CheckoutBuilder:
                 wanted.stream, frozenset(starts), wanted.manifest
             )
         manifest = self._driver.view.manifest(wanted.manifest)
+        if chain is None or not self._is_stored(chain):
+            with contextlib.suppress(NotRetainedError):
+                return await self._read(replica, wanted, scratch / "files", {**pins, **bases}, within_site=bool(chain))
         if chain is None or manifest is None:
             raise _not_retained(wanted)
         start = chain[0].source if chain else wanted.manifest
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(self._retention.protecting(chain))
-            await self._download(wanted, chain)
-            await stack.enter_async_context(self._finding_lost_chunks(wanted.stream, chain))
+            await stack.enter_async_context(_stored(replica.reader.patches, wanted, chain))
             if chain:
                 digests: bytes | None = await asyncio.to_thread(read_digests, self._context.store, chain[-1])
             else:
@@ -106,42 +110,34 @@ class CheckoutBuilder:
             stack.callback(replica.schedule.slot_freed)
             return await finish(asyncio.to_thread(build))
 
-    @contextlib.asynccontextmanager
-    async def _finding_lost_chunks(self, stream: str, chain: Sequence[Transition]) -> AsyncIterator[None]:
-        """If a chunk turns out to be lost, check the whole chain, so that one download replaces all such chunks."""
-        try:
-            yield
-        except (ChunkMissingError, ChunkCorruptError):
-            known = self._driver.swarm.downloader.inventory.patches
-            states = [known[patch.attempt] for patch in chain if patch.attempt in known]
-            names = [name for state in states for name, _ in (*state.meta, *state.chunks.values())]
-            await finish(asyncio.to_thread(for_each, self._context.store.check, names, self._context.threads))
-            self._driver.rescan(stream)
-            raise
+    def _is_stored(self, chain: Sequence[Transition]) -> bool:
+        return all(self._driver.swarm.downloader.planner.fetch_cost(patch) == 0 for patch in chain)
 
-    async def _download(self, wanted: VersionId, chain: Sequence[Transition]) -> None:
-        fetch, attempts = self._driver.swarm.downloader, {patch.attempt for patch in chain}
-        following = fetch.planner.following[wanted.stream]
-        added: set[bytes] = set()
-        missing, deadline_s = None, 0.0
-        try:
-            while attempts <= fetch.inventory.patches.keys():
-                states = [fetch.inventory.patches[attempt] for attempt in attempts]
-                if all(state.complete() for state in states):
-                    return
-                unwanted = {state.attempt for state in states if not state.complete()} - following.restore
-                if unwanted or missing is None:  # another user of the set may have ended its own request
-                    added |= unwanted
-                    following.restore |= unwanted
-                    self._driver.rescan(wanted.stream)
-                if (left := sum(state.missing_bytes() for state in states)) != missing:
-                    missing, deadline_s = left, time.monotonic() + STALL_S
-                elif time.monotonic() > deadline_s:
-                    break
-                await asyncio.sleep(_POLL_S)
-        finally:
-            following.restore -= added
-        raise _not_retained(wanted)
+    async def _read(
+        self, replica: Replica, wanted: VersionId, folder: Path, starts: Mapping[bytes, Path], *, within_site: bool
+    ) -> Checkout:
+        """Write the version's blocks from the nearest copies, also later ones. Raises NotRetainedError."""
+        copies = await local_copies(replica, starts)
+        async with replica.reader.reading(wanted.manifest, within_site=within_site) as reading:
+            layout, size, files = reading.layout, replica.reader.window_blocks, Files()
+            blocks = block_table(layout).tolist()
+
+            def allocate() -> None:
+                with self._space.reserve(folder.parent, layout.size, f"a copy of version {wanted.version}"):
+                    for file in layout.files:
+                        make_anew(files, folder / file.path, file.size)
+
+            def write(number: int, data: memoryview) -> None:
+                with named(folder), (folder / layout.files[blocks[number][0]].path).open("r+b") as file:
+                    file.seek(blocks[number][1])
+                    file.write(data)
+
+            await finish(asyncio.to_thread(allocate))
+            for at in range(0, len(blocks), size):
+                if await reading.blocks(range(at, min(at + size, len(blocks))), write, copies):
+                    await finish(asyncio.to_thread(remove_tree, files, folder))
+                    raise NotRetainedError(f"no copy gives all blocks of version {wanted.version}")
+        return Checkout(wanted, folder, layout, reading.digests)
 
     def _materialize(
         self,
@@ -165,6 +161,28 @@ class CheckoutBuilder:
             slots.destroy()
         verify_base(files, slot.layout, digests, wanted.manifest, threads).close()
         return Checkout(wanted, files, slot.layout, digests)
+
+
+async def local_copies(replica: Replica, directories: Mapping[bytes, Path]) -> list[Copy]:
+    """Describe checkpoint directories by manifest digest, as far as their layouts are stored."""
+    layouts = {name: await replica.metadata.layout_of(name) for name in directories}
+    return [Copy.of_files(name, directories[name], layout) for name, layout in layouts.items() if layout]
+
+
+@contextlib.asynccontextmanager
+async def _stored(
+    patches: patch_supply.PatchSupply, wanted: VersionId, chain: Sequence[Transition]
+) -> AsyncIterator[None]:
+    """Fetch a chain and keep it while the context lasts."""
+    with patches.keeping(chain):
+        try:
+            await patches.fetch(chain)
+            yield
+        except NotRetainedError:
+            raise _not_retained(wanted) from None
+        except (ChunkMissingError, ChunkCorruptError):
+            await patches.find_lost(chain)
+            raise
 
 
 async def _starting_slots(replica: Replica) -> dict[bytes, Slot]:

@@ -4,26 +4,37 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Final
+
+import structlog
 
 from ...protocol.gossip.state import Gossip
+from ...storage.errors import NotRetainedError
 from ...storage.files import Files, remove_tree
 from ...storage.pins import Checkout, PinStore, VersionId
 from ..api.backend import LocalService
-from ..client.errors import NotPublisherError, UnavailableError, UnknownVersionError
+from ..client.errors import NotPublisherError, PublishBusyError, UnavailableError, UnknownVersionError
 from ..client.schemas import PublishRequest, PublishResult, VersionInfo
-from ..errors import RefusedError
+from ..errors import ConflictError, RefusedError
+from ..publish.context import PublishContext
+from ..publish.publisher import Publisher
+from ..publish.rollback import RollbackStep
+from ..replica.copies import Copy
 from ..replica.replica import Replica
 from ..runtime.threads import finish
-from .checkout import CheckoutBuilder
+from .checkout import CheckoutBuilder, local_copies
+
+_log: Final = structlog.get_logger(__name__)
 
 
 class History:
     """The older versions of this node's streams. Implements `api.backend.HistoryBackend`.
 
-    `catch_up` waits until a restored head knows the versions that are newer than its backup.
+    `catch_up` waits until a restored head knows the versions that are newer than its backup. With `publishing`, a head
+    that has no copy of the model rolls back by a step too.
     """
 
     def __init__(
@@ -34,7 +45,9 @@ class History:
         builder: CheckoutBuilder,
         pins: PinStore,
         catch_up: Callable[[], Awaitable[None]] | None = None,
+        publishing: tuple[PublishContext, Publisher] | None = None,
     ) -> None:
+        self._publishing = publishing
         self._catch_up = catch_up
         self._service = service
         self._replicas = replicas
@@ -77,11 +90,36 @@ class History:
                 raise NotPublisherError(str(error), remedy="") from None
         if not self._service.status(stream).publisher:
             raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
-        async with self._changing, self._checkout(*await self._find(stream, version)) as checkout:
-            request = PublishRequest(
-                directory=str(checkout.files), label=label or f"rollback to {version}", allow_incomplete=True
-            )
-            return await self._service.publish(stream, request, lambda _: None)
+        async with self._changing:
+            wanted, pinned = await self._find(stream, version)
+            label, replica = label or f"rollback to {version}", self._replicas[stream]
+            if result := await self._step_back(
+                wanted, label, await local_copies(replica, await self._pinned_files(stream))
+            ):
+                return result
+            async with self._checkout(wanted, pinned) as checkout:
+                copy = Copy.of_files(wanted.manifest, checkout.files, checkout.layout)
+                request = PublishRequest(directory=str(checkout.files), label=label, allow_incomplete=True)
+                return await self._step_back(wanted, label, [copy]) or await self._service.publish(
+                    stream, request, lambda _: None
+                )
+
+    async def _step_back(self, wanted: VersionId, label: str, copies: Sequence[Copy]) -> PublishResult | None:
+        """Roll back without files. Returns None if a slot has the latest version, or a version cannot be read."""
+        replica = self._replicas[wanted.stream]
+        if self._publishing is None or replica.slots.find(self._gossip.head_digest(wanted.stream) or b""):
+            return None
+        context, publisher = self._publishing
+        try:
+            async with publisher.reserve(wanted.stream) as reserved:
+                return await RollbackStep(context, reserved, replica.reader, wanted.manifest, copies).publish(label)
+        except NotRetainedError as error:
+            _log.warning("the rollback needs a copy of the model on this node", stream=wanted.stream, reason=str(error))
+            return None
+        except RefusedError as error:
+            raise NotPublisherError(str(error), remedy="") from None
+        except ConflictError as error:
+            raise PublishBusyError(str(error), remedy="") from None
 
     async def pin(self, stream: str, version: int | None) -> VersionInfo:
         """Keep a copy of a retained version until it is unpinned. An existing pin is verified."""

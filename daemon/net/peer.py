@@ -19,6 +19,8 @@ from ...protocol.wire.messages import (
     Message,
     Nudge,
     Piece,
+    RangePiece,
+    RangeRequest,
     Renew,
     Renewed,
     Stray,
@@ -81,6 +83,9 @@ class PeerOwner(Source, Protocol):
 
     def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
         """Handle a piece of a block."""
+
+    def range_message(self, peer: Peer, message: RangeRequest | RangePiece) -> bool:
+        """Handle a message about parts of a block. Return False for a piece that nobody awaits."""
 
     def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
         """Handle a chunk's unverified bytes. `lane` is its data connection, or None for TLS."""
@@ -250,6 +255,9 @@ class Peer:
                 self._add_piece(message)
             case BlockPiece():
                 self._owner.block_piece(self, message)
+            case RangeRequest() | RangePiece():
+                if not self._owner.range_message(self, message):
+                    self._message_limit.charge_unrequested(time.monotonic())
             case _:
                 self._owner.message(self, message)
 

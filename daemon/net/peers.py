@@ -14,7 +14,19 @@ from ...protocol.errors import ProtocolError
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
 from ...protocol.wire.data_frames import DataFrameCodec
-from ...protocol.wire.messages import BlockPiece, BlockReject, BlockRequest, Bye, Lossy, Message, Renew, Renewed, Stray
+from ...protocol.wire.messages import (
+    BlockPiece,
+    BlockReject,
+    BlockRequest,
+    Bye,
+    Lossy,
+    Message,
+    RangePiece,
+    RangeRequest,
+    Renew,
+    Renewed,
+    Stray,
+)
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
@@ -29,6 +41,7 @@ from .data.receiver import ChunkStored, Receiver
 from .data.stats import Scope, TransferStats
 from .data.uploader import Recipient
 from .peer import Peer
+from .range_transfer import RangeTransfer
 
 LEAVE_S: Final = 2.0
 """On shutdown, the time that a peer gets to receive the uploads in progress. It requests the rest elsewhere."""
@@ -83,6 +96,8 @@ class Peers:
         priority = TrafficPriority()
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
         self.blocks.count_received, self.blocks.count_sent = self._count_block, self.count_sent
+        self.ranges = RangeTransfer(self.by_number, self.chunk_io, priority, spawn)
+        self.ranges.count_received, self.ranges.count_sent = self._count_block, self.count_sent
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)
         self.pool = ConnectionPool(
@@ -113,6 +128,7 @@ class Peers:
         finally:
             del self.by_number[peer.number]
             self.blocks.peer_lost(peer.number)
+            self.ranges.peer_lost(peer.number)
             self._swarm.peer_disconnected(peer.number, time.monotonic())
             self._run_effects()
         return peer.violated_protocol
@@ -306,6 +322,14 @@ class Peers:
         state = self._swarm.peers.get(peer.number)
         record = state.record if state else None
         return "site" if record is not None and record.site == self._swarm.downloader.site else "wan"
+
+    def range_message(self, peer: Peer, message: RangeRequest | RangePiece) -> bool:
+        """Handle a message about parts of a block. Return False for a piece that nobody awaits."""
+        if isinstance(message, RangePiece):
+            return self.ranges.take(peer.number, message)
+        if self._is_active(peer, "range request"):
+            self.ranges.serve(peer, message)
+        return True
 
     def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
         """Handle a piece of a block. Raises ProtocolError if the pieces are out of order."""

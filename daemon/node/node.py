@@ -172,7 +172,8 @@ class Node:
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
         self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
-        self.driver.peers.blocks.read = BlockRelay(BlockReader(self.replicas).read, self.replicas, self.driver)
+        relay = BlockRelay(BlockReader(self.replicas).read, self.replicas, self.driver)
+        self.driver.peers.blocks.read, self.driver.peers.ranges.fill = relay, relay.fill
         room = Reservations(space, chunks, self._slots_of)
         self.driver.swarm.downloader.planner.room = room.ask
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
@@ -213,7 +214,9 @@ class Node:
         )
         pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(context, retention, space, config)
         catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
-        self._history = History(self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up)
+        self._history = History(
+            self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up, (context, self.publisher)
+        )
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts, self._served = hosts, hosts.served
@@ -222,6 +225,7 @@ class Node:
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
+        self.driver.peers.ranges.from_share = self._trainer.share_pieces
         self._tensors = TensorServer(
             ShardedSessions(
                 encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key, hosts.published

@@ -2,42 +2,72 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
+from ...protocol.ids import digest
+from ...protocol.wire.layout import Layout
+from ...storage.block_table import block_table
 from ...storage.verify import DIGEST_BYTES
 from ..net.block_transfer import ReadBlock
 from ..net.driver import SwarmDriver
+from ..net.range_transfer import BlockPart
+from .copies import share_holders
 from .replica import Replica
 
 
 class BlockRelay:
-    """Reads a block with `local`, or else from a peer that holds its version. Call it on the event loop."""
+    """Reads a block with `local`, or else from shares or a peer that holds its version. Call it on the event loop."""
 
     def __init__(self, local: ReadBlock, replicas: Mapping[str, Replica], driver: SwarmDriver) -> None:
         self._local = local
         self._replicas = replicas
         self._driver = driver
-        self._table = b"", b""  # the version that was relayed last, and its digest table
+        self._last: tuple[bytes, Layout | None, bytes | None] = b"", None, None  # the version that was relayed last
 
     async def __call__(self, manifest: bytes, block: int, /, *, pin: bool = True) -> bytes | None:
         """Return a verified block, or None if neither this node nor such a peer has it."""
-        if (data := await self._local(manifest, block, pin=pin)) is not None:
-            return data
-        digests = await self._digests_to_relay(manifest)
-        if digests is None or block >= len(digests) // DIGEST_BYTES:
-            return None
-        return (await self._driver.peers.blocks.fetch(manifest, [block], digests, pin=pin)).get(block)
+        data = await self._nearby(manifest, block, pin=pin)
+        if data is None and self._driver.swarm.blocks.holders(manifest):
+            version = await self._to_relay(manifest, block)
+            if version is not None:
+                return (await self._driver.peers.blocks.fetch(manifest, [block], version[1], pin=pin)).get(block)
+        return data
 
-    async def _digests_to_relay(self, manifest: bytes) -> bytes | None:
-        """Return the digest table of a version that this node relays. Only the head does, so requests cannot circle."""
+    async def fill(self, part: BlockPart) -> None:
+        """Supply parts of a block from this node's share, or from the whole block if that is nearby."""
+        await self._driver.peers.ranges.gather(part, ())
+        if len(part.missing) and (data := await self._nearby(part.manifest, part.number, pin=False)) is not None:
+            part.add([(0, data)])
+
+    async def _nearby(self, manifest: bytes, block: int, *, pin: bool) -> bytes | None:
+        """Read a block from a slot, or put it together from the trainer nodes' shares."""
+        data = await self._local(manifest, block, pin=pin)
+        if data is not None or (version := await self._to_relay(manifest, block)) is None:
+            return data
+        size = int(block_table(version[0])[block, 2])
+        part = BlockPart(manifest, block, [(0, size)])
+        await self._driver.peers.ranges.gather(
+            part, [peer.number for peer in share_holders(self._driver.swarm, manifest)]
+        )
+        data = bytes(part.read(0, size) or b"")
+        return data if version[1].startswith(await asyncio.to_thread(digest, data), DIGEST_BYTES * block) else None
+
+    async def _to_relay(self, manifest: bytes, block: int) -> tuple[Layout, bytes] | None:
+        """Return a version's layout and digests if this node relays it. Only the head does, so no request circles."""
         swarm, version = self._driver.swarm, self._driver.view.manifest(manifest)
         if version is None or version.stream not in swarm.downloader.planner.seeding & self._replicas.keys():
             return None
-        patch = self._driver.view.transition_to(version.stream, manifest)
-        if patch is None or patch.parts[0].node != swarm.node or not swarm.blocks.holders(manifest):
-            return None
-        if self._table[0] != manifest:
-            if (digests := await self._replicas[version.stream].metadata.digests_of(manifest)) is None:
+        name, layout, digests = self._last
+        if name != manifest:
+            patch, metadata = (
+                self._driver.view.transition_to(version.stream, manifest),
+                self._replicas[version.stream].metadata,
+            )
+            if patch is None or patch.parts[0].node != swarm.node:
                 return None
-            self._table = manifest, digests
-        return self._table[1]
+            layout, digests = await metadata.layout_of(manifest), await metadata.digests_of(manifest)
+        if layout is None or digests is None or block >= len(digests) // DIGEST_BYTES:
+            return None
+        self._last = manifest, layout, digests
+        return layout, digests

@@ -23,6 +23,9 @@ from ..runtime.threads import finish
 STALL_S: Final = 30.0
 """A download is given up after this long without a new chunk."""
 
+_UNOFFERED_S: Final = 5.0
+"""The same if this node has no request open, because nobody offers what it lacks."""
+
 _POLL_S: Final = 0.05
 
 
@@ -103,10 +106,15 @@ class PatchSupply:
         return [known[patch.attempt] for patch in patches if patch.attempt in known]
 
     async def _until_none(self, left: Callable[[], int], what: str) -> None:
-        last, deadline_s = 0, 0.0
+        last, progress_s, asking_s = 0, 0.0, 0.0
         while count := left():
+            now_s = time.monotonic()
             if count != last:
-                last, deadline_s = count, time.monotonic() + STALL_S
-            elif time.monotonic() > deadline_s:
+                last, progress_s, asking_s = count, now_s, now_s
+            if self._driver.swarm.downloader.planner.mirrored.get(self._stream) or any(
+                peer.requests for peer in self._driver.swarm.connected()
+            ):
+                asking_s = now_s
+            if now_s > min(progress_s + STALL_S, asking_s + _UNOFFERED_S):
                 raise NotRetainedError(f"no connected peer supplies the {what} of a version of {self._stream}")
             await asyncio.sleep(_POLL_S)

@@ -11,14 +11,11 @@ Locking: the methods run on the event loop, and take no lock. Any number of read
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import dataclass, field
-from enum import IntEnum
 from functools import partial
-from pathlib import Path
+from itertools import groupby, islice
 from typing import Final
 
 import structlog
@@ -35,19 +32,24 @@ from ...storage.checkpoint.mapped_files import Bytes
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError
 from ...storage.parallel import for_each
-from ...storage.patch.replay import Extent, Hop, Read, Replay
+from ...storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
 from ...storage.slots.manager import StreamSlots
 from ...storage.slots.partial_copy import first_blocks
 from ...storage.verify import DIGEST_BYTES, block_digest
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
+from ..net.range_transfer import BlockPart
 from ..runtime.threads import finish
 from .building.patch_reader import chunk_readers, read_digests, read_layout
+from .copies import RANGES_REVISION, Copy, Distance, blocks_of, copies_elsewhere, share_holders
 from .patch_supply import PatchSupply
 
 _log: Final = structlog.get_logger(__name__)
 
 Sink = Callable[[int, memoryview], object]
+RangeSink = Callable[[int, int, memoryview], object]
+Wanted = dict[int, Extent]
+Made = dict[int, memoryview]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
@@ -58,63 +60,6 @@ _TRIES: Final = 6
 
 _APPLY_SHARE: Final = 64
 """Applying this many bytes of a patch counts as much as downloading one from another site."""
-
-
-class Distance(IntEnum):
-    """Where a copy is. The value is the cost of sixteen of its bytes, in bytes from another site."""
-
-    LOCAL = 0
-    SITE = 1
-    SHARES = 2
-    FAR = 16
-
-
-@dataclass(frozen=True, slots=True)
-class Copy:
-    """Some or all bytes of the version `manifest`. A local one has `read`, and a `name` that tells it from others."""
-
-    manifest: bytes
-    distance: Distance = Distance.LOCAL
-    name: str = ""
-    read: Read = field(default=lambda *_: None, compare=False)
-
-    @classmethod
-    def of_files(cls, manifest: bytes, directory: Path, layout: Layout) -> Copy:
-        """Describe a checkpoint directory."""
-        return cls(manifest, name=str(directory), read=partial(_read_file, directory, layout))
-
-    @classmethod
-    def of_blocks(cls, manifest: bytes, blocks: Mapping[int, Body], layout: Layout) -> Copy:
-        """Describe blocks in memory, by their numbers."""
-        return cls(manifest, name="memory", read=partial(_read_block, blocks, layout.derived(first_blocks)))
-
-
-def _read_file(directory: Path, layout: Layout, file: int, offset: int, size: int) -> bytes | None:
-    try:
-        descriptor = os.open(directory / layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            return os.pread(descriptor, size, offset)
-        finally:
-            os.close(descriptor)
-    except OSError:
-        return None
-
-
-def _read_block(blocks: Mapping[int, Body], firsts: list[int], file: int, offset: int, size: int) -> memoryview | None:
-    data = blocks.get(firsts[file] + offset // BLOCK_BYTES)
-    return None if data is None else memoryview(data)[offset % BLOCK_BYTES :][:size]
-
-
-def blocks_of(extents: Iterable[Extent], layout: Layout) -> list[int]:
-    """Return the rising numbers of the blocks that some extents touch."""
-    firsts = layout.derived(first_blocks)
-    return sorted(
-        {
-            firsts[file] + index
-            for file, offset, size in extents
-            for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
-        }
-    )
 
 
 class VersionReader:
@@ -128,8 +73,6 @@ class VersionReader:
         self.threads = threads
         self.window_blocks = min(_THREAD_BLOCKS * threads, _MOST_BLOCKS)
         self.patches = PatchSupply(slots.stream, driver, store, threads)
-        self.from_shares: Callable[[bytes, Sequence[int]], Awaitable[Mapping[int, Body]]] | None = None
-        """On a head, returns those blocks of a version that its trainer nodes' shares make up."""
 
     async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
         """Return a version's layout and digest table, fetching them if necessary. Raises NotRetainedError."""
@@ -173,6 +116,13 @@ class VersionReader:
         async with self.reading(manifest, within_site=within_site) as reading:
             return await reading.blocks(numbers, sink, copies)
 
+    async def ranges(
+        self, manifest: bytes, extents: Iterable[Extent], sink: RangeSink, *, copies: Sequence[Copy] = ()
+    ) -> list[Extent]:
+        """Do `Reading.ranges` once. Raises NotRetainedError if nobody has the version's metadata."""
+        async with self.reading(manifest) as reading:
+            return await reading.ranges(extents, sink, copies)
+
     # -- for `Reading` --------------------------------------------------------------------------------------
 
     def paths_to(self, target: bytes, *, stored_forwards: bool = False) -> PathsTo:
@@ -206,33 +156,34 @@ class VersionReader:
         return await asyncio.to_thread(prepare)
 
     def copies(self, target: bytes) -> Iterator[Copy]:
-        """Yield the copies that this node knows of. Some may be of other streams."""
-        swarm = self._driver.swarm
+        """Yield the copies that this node knows of."""
         yield from (Copy.of_files(slot.manifest, slot.path, slot.layout) for slot in self._slots.slots())
         yield Copy(NOTHING)
-        site = swarm.gossip.nodes[swarm.node].site
-        peers = {peer.node: record for peer in swarm.connected() if (record := swarm.gossip.nodes.get(peer.node))}
-        for record in peers.values():
-            distance = Distance.SITE if record.site == site else Distance.FAR
-            yield from (Copy(head.manifest, distance) for head in record.block_heads)
-        yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
-        sharded = (each for each in swarm.gossip.routes(self._stream) if len(each.parts) > 1)
-        if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
-            return
-        head = peers.get(newest.parts[0].node)
-        if self.from_shares is not None or (head is not None and head.site == site):
-            yield Copy(newest.target, Distance.SHARES)
-        if head is not None:  # it passes on the blocks of the shares and of its own peers
-            yield Copy(newest.target, Distance.FAR)
-            for record in swarm.presence.online().values():
-                yield from (Copy(each.manifest, Distance.FAR) for each in record.block_heads)
+        yield from copies_elsewhere(self._driver.swarm, self._stream, target)
 
     async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Mapping[int, Body]:
-        """Return those verified blocks of a copy on other nodes that they supply."""
-        if copy.distance is Distance.SHARES and self.from_shares is not None:
-            return await self.from_shares(copy.manifest, numbers)
-        is_near = copy.distance is not Distance.FAR
+        """Return those verified blocks of a copy in peers' slots that they supply."""
+        is_near = copy.distance is Distance.SITE
         return await self._driver.peers.blocks.fetch(copy.manifest, numbers, digests, within_site=is_near)
+
+    async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
+        """Fetch extents of a copy on other nodes, each within one block. Return a reader of those that came."""
+        swarm, firsts = self._driver.swarm, layout.derived(first_blocks)
+        wanted: dict[int, list[tuple[int, int]]] = {}
+        for file, offset, size in extents:
+            index, start = divmod(offset, BLOCK_BYTES)
+            wanted.setdefault(firsts[file] + index, []).append((start, start + size))
+        parts = {number: BlockPart(copy.manifest, number, spans) for number, spans in wanted.items()}
+        if copy.distance is Distance.SHARES:
+            peers = share_holders(swarm, copy.manifest)
+        else:
+            peers = swarm.blocks.holders(copy.manifest, within_site=copy.distance is Distance.SITE)
+        links = [peer.number for peer in peers if peer.speaks(RANGES_REVISION)]
+        async with asyncio.TaskGroup() as tasks:
+            for number, part in parts.items():
+                first = number % len(links) if links and copy.distance is not Distance.SHARES else 0
+                tasks.create_task(self._driver.peers.ranges.gather(part, links[first:] + links[:first]))
+        return lambda file, offset, size: parts[firsts[file] + offset // BLOCK_BYTES].read(offset % BLOCK_BYTES, size)
 
     def note_read(self) -> None:
         """Have the pages of slots that are rebuilt on demand dropped again."""
@@ -270,12 +221,30 @@ class Reading:
         `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
         copies, besides the slots.
         """
-        wanted, missing, size = sorted(set(numbers)), list[int](), self._reader.window_blocks
-        for at in range(0, len(wanted), size):
-            left, tried, tries = set(wanted[at : at + size]), set[Copy](), Counter[Distance]()
+        wanted = sorted(set(numbers))
+        extents = dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
+        return await self._read(
+            {n: (file, at, size) for n, (file, at, size) in extents.items()}, sink, copies, whole=True
+        )
+
+    async def ranges(self, extents: Iterable[Extent], sink: RangeSink, copies: Sequence[Copy] = ()) -> list[Extent]:
+        """Do what `blocks` does for any extents, which are cut at the blocks' borders, but verify nothing.
+
+        The caller checks the whole that it makes of them, and falls back to `blocks`.
+        """
+        pieces = [piece for extent in sorted(extents) for piece in within_blocks(*extent)]
+        missing = await self._read(
+            dict(enumerate(pieces)), lambda n, data: sink(*pieces[n][:2], data), copies, whole=False
+        )
+        return [pieces[number] for number in missing]
+
+    async def _read(self, extents: Wanted, sink: Sink, copies: Sequence[Copy], *, whole: bool) -> list[int]:
+        """Read numbered extents a window at a time. If they are `whole` blocks, each is verified."""
+        missing, size_bytes = list[int](), sum(size for *_, size in extents.values())
+        for left in _windows(extents, self._reader.window_blocks):
+            tried, tries = set[Copy](), Counter[Distance]()
             while left:
                 paths = self._reader.paths_to(self.manifest)
-                size_bytes = int(block_table(self.layout)[[*left, *wanted[at + size :]], 2].sum())
                 costs = {
                     copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
                     for copy in (*copies, *self._reader.copies(self.manifest))
@@ -287,17 +256,17 @@ class Reading:
                     break
                 copy = min(costs, key=costs.__getitem__)
                 tries[copy.distance] += 1
-                if (made := await self._try(copy, paths.path(copy.manifest), sorted(left))) is not None:
+                if (made := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
                     tried.add(copy)
                     await finish(asyncio.to_thread(for_each, lambda b: sink(*b), made.items(), self._reader.threads))
-                    left -= made.keys()
-            missing += sorted(left)
+                    size_bytes -= sum(left.pop(number)[2] for number in made)
+            missing += left
         return missing
 
-    async def _try(self, copy: Copy, path: Sequence[Move], numbers: list[int]) -> dict[int, memoryview] | None:
-        """Return the verified blocks that a copy gives, or None if it is worth another try."""
+    async def _try(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made | None:
+        """Return what a copy gives, or None if it is worth another try."""
         try:
-            return await self._make(copy, path, numbers)
+            return await self._make(copy, path, wanted, whole=whole)
         except (ChunkMissingError, ChunkCorruptError):
             self._replays.pop(copy.manifest, None)
             await self._reader.patches.find_lost(move.patch for move in path)
@@ -307,19 +276,28 @@ class Reading:
             self._unreachable.add(copy.manifest)
             return {}
 
-    async def _make(self, copy: Copy, path: Sequence[Move], numbers: list[int]) -> dict[int, memoryview]:
-        reader, read = self._reader, copy.read
-        if copy.distance is not Distance.LOCAL and not path:
-            return {n: memoryview(data) for n, data in (await reader.download(copy, numbers, self.digests)).items()}
-        extents = [(file, offset, size) for file, offset, size in block_table(self.layout)[numbers].tolist()]
+    async def _make(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made:
+        reader, read, extents = self._reader, copy.read, list(wanted.values())
+        by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
+        if by_blocks and not path:
+            return {n: memoryview(data) for n, data in (await reader.download(copy, [*wanted], self.digests)).items()}
         replay, digests = await self._replay_from(copy, path)
         history = await self._stored_history() if any(move.backward for move in path) else None
-        otherwise = partial(_from_patches, history) if history else None
         if copy.distance is Distance.LOCAL:
             reader.note_read()
-        elif needed := blocks_of(await finish(asyncio.to_thread(replay.needs, extents)), replay.start):
-            read = Copy.of_blocks(copy.manifest, await reader.download(copy, needed, digests), replay.start).read
-        return await finish(asyncio.to_thread(lambda: self._verified(numbers, replay.make(extents, read, otherwise))))
+        elif needed := await finish(asyncio.to_thread(replay.needs, extents)):
+            if by_blocks:
+                blocks = await reader.download(copy, blocks_of(needed, replay.start), digests)
+                read = Copy.of_blocks(copy.manifest, blocks, replay.start).read
+            else:
+                read = await reader.download_parts(copy, needed, replay.start)
+        results = await finish(
+            asyncio.to_thread(replay.make, extents, read, partial(_from_patches, history) if history else None)
+        )
+        made = {number: data for number, data in zip(wanted, results, strict=True) if data is not None}
+        if whole:
+            await finish(asyncio.to_thread(for_each, partial(self._drop_if_wrong, made), list(made), reader.threads))
+        return {number: data.data for number, data in made.items()}
 
     async def _replay_from(self, copy: Copy, path: Sequence[Move]) -> tuple[Replay, bytes]:
         """Return the replay from a copy, and the copy's digest table unless it is local. The last few are kept."""
@@ -343,16 +321,16 @@ class Reading:
                 self._history = await self._reader.prepare(NOTHING, path)
         return self._history
 
-    def _verified(self, numbers: Sequence[int], blocks: Sequence[Bytes | None]) -> dict[int, memoryview]:
-        good: dict[int, memoryview] = {}
+    def _drop_if_wrong(self, blocks: dict[int, Bytes], number: int) -> None:
+        if not self.digests.startswith(block_digest(blocks[number]), DIGEST_BYTES * number):
+            del blocks[number]
 
-        def check(block: tuple[int, Bytes | None]) -> None:
-            number, data = block
-            if data is not None and self.digests.startswith(block_digest(data), DIGEST_BYTES * number):
-                good[number] = data.data
 
-        for_each(check, zip(numbers, blocks, strict=True), self._reader.threads)
-        return good
+def _windows(extents: Wanted, blocks: int) -> Iterator[Wanted]:
+    """Cut rising extents into groups that each lie in so many blocks."""
+    by_block = groupby(extents.items(), lambda each: (each[1][0], each[1][1] // BLOCK_BYTES))
+    while window := dict(each for _, own in islice(by_block, blocks) for each in own):
+        yield window
 
 
 def _from_patches(history: Replay, extents: Sequence[Extent]) -> Sequence[Bytes | None]:

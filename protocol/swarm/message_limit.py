@@ -18,6 +18,7 @@ from ..wire.messages import (
     Message,
     Piece,
     Ping,
+    RangePiece,
     Reject,
     Request,
 )
@@ -40,7 +41,7 @@ BUCKETS: Final = 200.0
 RANGES: Final = 16
 """A HAVE or CLAIM costs one more token per this many ranges."""
 
-_FREE: Final = (Request, BlockRequest, Piece, BlockPiece)
+_FREE: Final = (Request, BlockRequest, Piece, BlockPiece, RangePiece)
 
 
 class MessageLimit:

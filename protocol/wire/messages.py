@@ -31,9 +31,11 @@ RELEASED: Final = 255
 """The rank that marks a CLAIM as the release of an earlier one."""
 
 PIECE_BYTES: Final = 48 * 1024
+MAX_BLOCK_RANGES: Final = 256
 
 SignedBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=MAX_SIGNED_BYTES)]
 HeaderBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=256)]
+BlockOffset = Annotated[int, msgspec.Meta(ge=0, le=BLOCK_BYTES)]
 Text = Annotated[str, msgspec.Meta(max_length=256)]
 Ranges = Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=4096)]
 """Inclusive (first, last) ranges of ordinals, ascending and not adjacent."""
@@ -266,6 +268,23 @@ class BlockPiece(msgspec.Struct, frozen=True, array_like=True, tag=24):
     data: Annotated[bytes, msgspec.Meta(min_length=1, max_length=PIECE_BYTES)]
 
 
+class RangeRequest(msgspec.Struct, frozen=True, array_like=True, tag=79):
+    """Asks for whatever the receiver has of some (start, end) ranges of a block. For revision 3 or later."""
+
+    request: Ordinal
+    manifest: Digest
+    block: Ordinal
+    ranges: Annotated[tuple[tuple[BlockOffset, BlockOffset], ...], msgspec.Meta(max_length=MAX_BLOCK_RANGES)]
+
+
+class RangePiece(msgspec.Struct, frozen=True, array_like=True, tag=80):
+    """Bytes from `offset` of the block that a RangeRequest named. A piece without bytes ends the answer."""
+
+    request: Ordinal
+    offset: BlockOffset = 0
+    data: Annotated[bytes, msgspec.Meta(max_length=PIECE_BYTES)] = b""
+
+
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=65):
     """A signed `reports.Subscription`, flooded to peers of revision 1 or later."""
 
@@ -332,6 +351,8 @@ Message = (
     | BlockRequest
     | BlockReject
     | BlockPiece
+    | RangeRequest
+    | RangePiece
 )
 
 

@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -336,12 +337,17 @@ class Replay:
         """Return the address and extent of each part of `spans` that the first version has, cut at its blocks."""
         starts = self.start.derived(_Geometry).files
         _, files, common = overlaps(spans, starts)
-        reads = []
-        for file, (first, end) in zip(files.tolist(), (common - starts[files, :1]).tolist(), strict=True):
-            for block in range(first - first % BLOCK_BYTES, end, BLOCK_BYTES):
-                offset = max(block, first)
-                reads.append((int(starts[file, 0]) + offset, (file, offset, min(block + BLOCK_BYTES, end) - offset)))
-        return reads
+        return [
+            (int(starts[file, 0]) + extent[1], extent)
+            for file, (first, end) in zip(files.tolist(), (common - starts[files, :1]).tolist(), strict=True)
+            for extent in within_blocks(file, first, end - first)
+        ]
+
+
+def within_blocks(file: int, offset: int, size: int) -> list[Extent]:
+    """Cut an extent at the borders of its file's blocks."""
+    edges = offset, *range(offset - offset % BLOCK_BYTES + BLOCK_BYTES, offset + size, BLOCK_BYTES), offset + size
+    return [(file, start, end - start) for start, end in pairwise(edges) if end > start]
 
 
 def _fill(window: _Window, read: Read, found: list[tuple[int, int]], what: tuple[int, Extent]) -> None:

@@ -67,6 +67,8 @@ from patchswarm.protocol.wire.messages import (
     Ping,
     Pong,
     Pull,
+    RangePiece,
+    RangeRequest,
     Reach,
     Reaches,
     Reason,
@@ -321,5 +323,7 @@ EXAMPLES: dict[str, Example] = {
     "message-crossing": message(Crossing(ATTEMPT, 7, named("node b"))),
     "message-block-request": message(BlockRequest(9, digest(b"manifest"), 1234)),
     "message-block-reject": message(BlockReject(9, Reason.MISSING)),
+    "message-range-request": message(RangeRequest(9, bytes(range(32)), 3, ((48, 4096), (8192, 4 << 20)))),
+    "message-range-piece": message(RangePiece(9, 48, b"piece")),
     "message-block-piece": message(BlockPiece(9, 48, 4096, b"piece")),
 }

@@ -36,6 +36,8 @@ from patchswarm.protocol.wire.messages import (
     Nudge,
     ObjectKind,
     Piece,
+    RangePiece,
+    RangeRequest,
     Renew,
     Renewed,
     Stray,
@@ -64,7 +66,7 @@ SIGNED: Final[dict[str, tuple[ObjectKind, type[Signable], Ed25519PrivateKey]]] =
     "signed-transition": (ObjectKind.TRANSITION, manifest.Transition, PUBLISHER),
     "signed-mirror": (ObjectKind.MIRROR, manifest.MirrorRecord, PUBLISHER),
 }
-OUTSIDE: Final = (Lane, Widen, Lossy, Stray, Nudge, Renew, Renewed, Piece, BlockPiece)
+OUTSIDE: Final = (Lane, Widen, Lossy, Stray, Nudge, Renew, Renewed, Piece, BlockPiece, RangeRequest, RangePiece)
 """Messages that the daemon takes before they reach the core."""
 
 FRESH_EVERY: Final = 300

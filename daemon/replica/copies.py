@@ -1,0 +1,106 @@
+"""Describe the copies that a version can be made from, and list those that other nodes hold."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from ...protocol.swarm.core import Swarm
+from ...protocol.swarm.peer import PeerState
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ...storage.patch.replay import Extent, Read
+from ...storage.slots.partial_copy import first_blocks
+from ..net.block_transfer import Body
+
+RANGES_REVISION: Final = 3
+"""Nodes of this revision or a later one supply parts of blocks."""
+
+
+class Distance(IntEnum):
+    """Where a copy is. The value is the cost of sixteen of its bytes, in bytes from another site."""
+
+    LOCAL = 0
+    SITE = 1
+    SHARES = 2
+    FAR = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """Some or all bytes of the version `manifest`. A local one has `read`, and a `name` that tells it from others."""
+
+    manifest: bytes
+    distance: Distance = Distance.LOCAL
+    name: str = ""
+    read: Read = field(default=lambda *_: None, compare=False)
+
+    @classmethod
+    def of_files(cls, manifest: bytes, directory: Path, layout: Layout) -> Copy:
+        """Describe a checkpoint directory."""
+        return cls(manifest, name=str(directory), read=partial(_read_file, directory, layout))
+
+    @classmethod
+    def of_blocks(cls, manifest: bytes, blocks: Mapping[int, Body], layout: Layout) -> Copy:
+        """Describe blocks in memory, by their numbers."""
+        return cls(manifest, name="memory", read=partial(_read_block, blocks, layout.derived(first_blocks)))
+
+
+def _read_file(directory: Path, layout: Layout, file: int, offset: int, size: int) -> bytes | None:
+    try:
+        descriptor = os.open(directory / layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return os.pread(descriptor, size, offset)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+
+
+def _read_block(blocks: Mapping[int, Body], firsts: list[int], file: int, offset: int, size: int) -> memoryview | None:
+    data = blocks.get(firsts[file] + offset // BLOCK_BYTES)
+    return None if data is None else memoryview(data)[offset % BLOCK_BYTES :][:size]
+
+
+def blocks_of(extents: Iterable[Extent], layout: Layout) -> list[int]:
+    """Return the rising numbers of the blocks that some extents touch."""
+    firsts = layout.derived(first_blocks)
+    return sorted(
+        {
+            firsts[file] + index
+            for file, offset, size in extents
+            for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
+        }
+    )
+
+
+def share_holders(swarm: Swarm, manifest: bytes) -> list[PeerState]:
+    """Return the connected nodes that published a version. The head comes last, because it asks the others again."""
+    version = swarm.gossip.manifests.get(manifest)
+    patches = (each for each in swarm.gossip.routes(version.stream) if each.target == manifest) if version else ()
+    peers = {peer.node: peer for peer in swarm.connected() if peer.speaks(RANGES_REVISION)}
+    parts = max((patch.parts for patch in patches), key=len, default=())
+    return [peers[part.node] for part in reversed(parts) if part.node in peers]
+
+
+def copies_elsewhere(swarm: Swarm, stream: str, target: bytes) -> Iterator[Copy]:
+    """Yield the copies in peers' slots and in shares, for a reader of `target`. Some are of other streams."""
+    site = swarm.downloader.site
+    peers = {peer.node: record for peer in swarm.connected() if (record := swarm.gossip.nodes.get(peer.node))}
+    for record in peers.values():
+        distance = Distance.SITE if record.site == site else Distance.FAR
+        yield from (Copy(head.manifest, distance) for head in record.block_heads)
+    yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
+    sharded = (each for each in swarm.gossip.routes(stream) if len(each.parts) > 1)
+    if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
+        return
+    if any(part.node == swarm.node or (part.node in peers and peers[part.node].site == site) for part in newest.parts):
+        yield Copy(newest.target, Distance.SHARES)
+    if newest.parts[0].node in peers:  # the head passes on the blocks of the shares and of its own peers
+        yield Copy(newest.target, Distance.FAR)
+        for record in swarm.presence.online().values():
+            yield from (Copy(head.manifest, Distance.FAR) for head in record.block_heads)
