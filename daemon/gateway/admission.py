@@ -159,7 +159,7 @@ class AdmissionGate:
     @property
     def restarting(self) -> bool:
         """Whether the gate is blocked for a start of the engine, for which requests may wait."""
-        return Fault.DOWN in self.state.faults
+        return Fault.DOWN in self.state.faults or self.state.model.catches_up
 
     @property
     def loading(self) -> Update | None:

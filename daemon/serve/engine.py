@@ -127,7 +127,15 @@ class EngineSupervisor:
         self._starts = Starts(settings.max_starts)
         self._copy = OlderCopy(processes, client, settings.stream, folder, self._tell)
         self._choice = VersionChoice(
-            self._starts, client, settings.stream, updater, self._copy, self._tell, bars, self._others
+            self._starts,
+            client,
+            settings.stream,
+            updater,
+            self._copy,
+            self._tell,
+            bars,
+            self._others,
+            settings.command.has_plugin,
         )
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -173,6 +181,8 @@ class EngineSupervisor:
                 end = await self._run_on(lease, files, holds, stack)
             if self._serving_since_s is None and not end.planned:
                 await self._choice.failed(self._failure(lease, end))
+            elif not end.planned:
+                self._choice.ended(self._failure(lease, end))
             return end
 
     async def _run_on(
@@ -218,7 +228,7 @@ class EngineSupervisor:
             async with asyncio.timeout(self._settings.start_timeout_s):
                 await self._wait_until_healthy()
                 self._updater.limits.measured(time.monotonic() - began_s)
-                await self._updater.engine_started(lease, files, holds)
+                await self._updater.engine_started(lease, files, holds, self._choice.least)
         except TimeoutError:
             return _End(
                 f"it was not ready within {format_duration(self._settings.start_timeout_s)}",

@@ -152,7 +152,7 @@ class _Host:
 
 async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, leader: Leader | None) -> None:
     """Run an engine's only node, or its first."""
-    settings = host.settings
+    settings, aligning = host.settings, list[asyncio.Task[object]]()
     async with serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
         updater = gateway.updater
         assert isinstance(updater, SupervisedUpdater)
@@ -160,6 +160,7 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
         updater.turns.configure(config.restart_percent, settings.engine.start_timeout_s)
         if leader and settings.group:
             await host.stack.enter_async_context(leader.leading(settings.group.port, updater))
+            aligning.append(host.own(leader.align_files()))
         host.start(gateway)
         engine = EngineSupervisor(
             settings.engine,
@@ -182,6 +183,8 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
                     async with asyncio.timeout_at(grace_ends_s):
                         await until_tunneled(host.client)
         finally:
+            for task in aligning:
+                await _end(task)
             if updater.gate.restarting:  # a start holds its version on the other nodes through the gateway
                 running.cancel()
                 await asyncio.wait([running])

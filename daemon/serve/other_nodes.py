@@ -40,8 +40,12 @@ class OtherNodes:
         del version
         return None
 
+    def common_files(self, own: int) -> int | None:
+        """Return the oldest version that the files on all nodes can have, or None if that is not known."""
+        return own
+
     def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
-        """Return a context that leases the current version on all nodes. It raises LocalError."""
+        """Lease a version that is `on_demand`, or else the current one, on all nodes. Entering raises LocalError."""
         return client.lease(version.stream, version.version if version.on_demand else None, attached=True)
 
     def restoring(self, stream: str, version: Applied, own: Restore) -> AbstractAsyncContextManager[AsyncLease]:

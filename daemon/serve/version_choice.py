@@ -14,13 +14,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import structlog
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError
+from ..client.schemas import Backlog, VersionInfo
 from ..engines import tensor_names
 from ..errors import BadInputError
 from ..gateway.core.events import StartsFailed
+from ..gateway.update.old_files import only_weights_change
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied, identity
@@ -33,6 +36,8 @@ from .weights import Bars, lease_current, release
 
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.25
+_OLD_TRIES: Final = 2
+"""After so many failed starts on files that are behind, they are rebuilt."""
 _REFUSAL: Final = re.compile(r"version ([0-9]+) cannot")
 
 
@@ -54,7 +59,11 @@ class VersionChoice:
         tell: Callable[[str, bool], None],
         bars: Bars | None,
         others: OtherNodes,
+        has_plugin: Callable[[], bool] = bool,
     ) -> None:
+        self.least: VersionInfo | None = None
+        """If the leased files are behind, the version that the engine has to reach before it serves."""
+        self._has_plugin, self._old_failures = has_plugin, 0
         self._starts, self._client, self._stream, self._updater = starts, client, stream, updater
         self._copy, self._tell, self._bars, self._others = copy, tell, bars, others
         self._survey = Survey("", {})
@@ -73,8 +82,13 @@ class VersionChoice:
             self._refused = refused
             starts.refused(identity(refused[0]), refused[1], time.monotonic())
         while True:
-            lease = await lease_current(self._client, self._stream, holds, self._tell, self._bars, self._others)
+            self.least = None
+            lease = await lease_current(
+                self._client, self._stream, holds, self._tell, self._bars, self._others, self._old_files
+            )
             version, failure = version_of(lease), starts.failure
+            if self.least and version.order >= identity(self.least).order:
+                self.least = None
             if insists or not (failure and starts.avoids(version, await _fingerprint(lease.path), time.monotonic())):
                 return lease
             await release(holds)
@@ -94,6 +108,28 @@ class VersionChoice:
                     self._tell(f"waiting for a newer version, because {found} and {failure.why}", False)
                     await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
 
+    async def _old_files(self, own: Backlog, is_blocked: bool) -> VersionInfo | None:
+        """Return the files as they are, unless they have to be rebuilt before the start. Raises LocalError."""
+        self.least, policy = None, self._updater.old_files
+        number = self._others.common_files(own.start.version)
+        if number is None or not own.end.on_demand or self._starts.failure or self._old_failures >= _OLD_TRIES:
+            return None
+        backlog = own if number == own.start.version else await self._updater.context.model.backlog(number)
+        if backlog is None:
+            return None
+        if policy.takes_relative(has_plugin=await asyncio.to_thread(self._has_plugin)):
+            if not policy.will_do(backlog):
+                return None
+            self.least = backlog.end
+        elif not (is_blocked and only_weights_change(backlog)):  # it serves them until the other reader has finished
+            return None
+        return msgspec.structs.replace(backlog.start, on_demand=True)  # some nodes may have to rebuild up to it
+
+    def ended(self, failure: Failure) -> None:
+        """Record why an engine that served has ended. Diverged weights show only in a start on those very weights."""
+        if failure.suspects_values:
+            self._old_failures = _OLD_TRIES
+
     async def check(self, lease: AsyncLease) -> None:
         """Look at the version that is about to start. Raises BadInputError if it cannot fit, and OSError."""
         self._survey = await asyncio.to_thread(survey, lease.path)
@@ -106,6 +142,10 @@ class VersionChoice:
     async def failed(self, failure: Failure) -> None:
         """Record a failed start, and report it as a refusal of the version unless it is the host's fault."""
         starts = self._starts
+        if self.least and not failure.unrunnable:  # it says nothing of the current version, such as a rollback
+            self._old_failures += _OLD_TRIES if failure.certain or failure.hopeless or self._survey.has_nan else 1
+            _log.warning("the start on files that are behind has failed", stream=self._stream, reason=failure.why)
+            return
         failure = replace(failure, fingerprint=self._survey.fingerprint, has_nan=self._survey.has_nan)
         if failure.has_nan:
             failure = replace(failure, why=f"{failure.why}; its weights contain NaN")
@@ -127,6 +167,7 @@ class VersionChoice:
             self._starts.started(self._unproven, self._survey.fingerprint, time.monotonic())
             self._unproven = None
         self._starts.served(version)
+        self._old_failures = 0
         if self._starts.failure is None:
             self._report(None)
         await self._copy.keep_only(version.manifest)

@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
-from ..client.schemas import StreamState, StreamStatus
+from ..client.schemas import Backlog, StreamState, StreamStatus, VersionInfo
 from ..config.units import format_size
 from .other_nodes import OtherNodes
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens a display that takes a stage's name, the bytes done and the bytes in all."""
+Older = Callable[[Backlog, bool], Awaitable[VersionInfo | None]]
+"""Returns files that are behind, if the engine should start on them. It is told whether another reader keeps them."""
 
+_BUSY_S: Final = 3.0
+"""A reader that keeps the files for this long is taken for another engine's load, which is not worth waiting for."""
 _POLL_S: Final = 0.25
 _HEAR_S: Final = 5.0
 """How long a daemon that has just started gets to learn that its version is old."""
@@ -36,12 +40,13 @@ async def lease_current(
     tell: Callable[[str, bool], None],
     bars: Bars | None,
     others: OtherNodes,
+    older: Older | None = None,
 ) -> AsyncLease:
-    """Lease the stream's current version on all nodes into `holds`, however long that takes.
+    """Lease the stream's current version, or the `older` one, on all nodes into `holds`, however long that takes.
 
     `tell` gets what it waits for, and whether that is a figure of progress.
     A host that is behind first catches up with the version that was the latest then. It does not chase later ones, and
-    it settles for what it has if the download stalls.
+    it settles for what it has if the download stalls, or if other readers leave no slot for the update.
     """
     goal = _Goal()
     with contextlib.ExitStack() as display:
@@ -49,9 +54,14 @@ async def lease_current(
         while True:
             try:
                 status = await client.status(stream)
-                awaited = None
-                if goal.is_reached(status) and (current := status.current) and goal.order:
+                awaited, backlog = None, await client._backlog(stream)  # noqa: SLF001
+                is_busy = bool(backlog and backlog.busy)
+                if goal.is_reached(status, is_busy=is_busy) and (current := status.current) and goal.order:
                     awaited = others.awaited(min(goal.order, (current.epoch, current.version)))
+                    if not awaited and older and backlog and (files := await older(backlog, goal.is_blocked)):
+                        return await holds.enter_async_context(others.holding(client, files))
+                    if not awaited and current.on_demand and is_busy and not goal.is_blocked:
+                        awaited = "waiting for another reader of the files", False
                     if not awaited:
                         if current.on_demand:
                             tell(f"rebuilding the files of version {current.version}", False)
@@ -88,12 +98,15 @@ async def _other_streams(client: AsyncClient, stream: str) -> str:
 class _Goal:
     def __init__(self) -> None:
         self.order: tuple[int, int] | None = None
-        self._began_s = self._moved_s = 0.0
+        self._began_s = self._moved_s = self._busy_s = 0.0
+        self.is_blocked = False
         self._seen: object = None
 
-    def is_reached(self, status: StreamStatus) -> bool:
+    def is_reached(self, status: StreamStatus, *, is_busy: bool = False) -> bool:
         now_s = time.monotonic()
         self._began_s = self._began_s or now_s
+        self._busy_s = (self._busy_s or now_s) if is_busy else 0.0
+        self.is_blocked = is_busy and now_s - self._busy_s >= _BUSY_S
         if (seen := (status.state, status.progress)) != self._seen:
             self._seen, self._moved_s = seen, now_s
         if status.current is None:
@@ -103,7 +116,8 @@ class _Goal:
             if status.head_age_s is None and not status.publisher and now_s - self._began_s < _HEAR_S:
                 return False
             self.order = (status.head.epoch, status.head.version) if status.head else current
-        return current >= self.order or now_s - self._moved_s > _STALLED_S
+        is_held_up = self.is_blocked and status.last_error is not None
+        return current >= self.order or is_held_up or now_s - self._moved_s > _STALLED_S
 
 
 def describe(status: StreamStatus) -> str:

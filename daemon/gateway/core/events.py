@@ -9,7 +9,7 @@ import msgspec
 
 from ...client.schemas import VersionInfo
 from ..drivers.base import Condition, Running
-from ..version_policy import Applied
+from ..version_policy import Applied, Order
 from . import transitions
 from .state import RUNNING, STUCK, Check, Fault, Finding, GatewayState, Holder, Pause, Stream
 from .transitions import MOVING, State, after
@@ -213,6 +213,22 @@ class Followed(Event, frozen=True):
         state.streams, stream.adapter = {**state.streams, self.stream: stream}, self.adapter
 
 
+class Aimed(Event, frozen=True):
+    """The model is not served before it has reached `goal`, or `least` if that proves difficult."""
+
+    goal: VersionInfo | None
+    least: Order = (0, 0)
+
+    def _apply(self, state: GatewayState, _now_s: float) -> None:
+        state.model.goal, state.model.least = self.goal, self.least
+
+
+def _settle(stream: Stream) -> None:
+    """Give up the goal of a stream that has the least that it needs."""
+    if stream.applied and stream.applied.order >= stream.least:
+        stream.goal = None
+
+
 class Confirmed(Event, frozen=True):
     """The engine holds a version. A delta's result counts only if the weights that it changed are still known."""
 
@@ -227,6 +243,8 @@ class Confirmed(Event, frozen=True):
         if stream.applied or not self.by_delta:
             stream.applied, stream.path = self.applied, stream.path if self.by_delta else self.path
             stream.lost = stream.lost if stream.phase is State.RESUMING else ""  # it serves only after the resume
+            if not stream.catches_up:
+                stream.goal, stream.missed_goal = None, False
         if self.repaired and not stream.adapter:  # damage that a daemon has found since explains the sums' mismatches
             state.sums_fault, state.mismatches = None, state.mismatches - {"delta", "pass"}
 
@@ -320,6 +338,7 @@ class Cached(Event, frozen=True):
 
 
 def _lose(state: GatewayState, stream: Stream, why: str, *, flush: bool = False) -> Effects:
+    stream.missed_goal |= stream.catches_up
     if not stream.adapter:
         _forget_all(state, why)
     stream.applied, stream.lost = None, why
@@ -365,6 +384,8 @@ class FilesNeeded(Event, frozen=True):
     def _apply(self, state: GatewayState, _now_s: float) -> None:
         stream = state.streams[self.stream]
         stream.files_reason, stream.awaits_files = self.reason, self.waits
+        if self.waits:
+            _settle(stream)
 
 
 class Ended(Event, frozen=True):
@@ -390,6 +411,7 @@ class Failed(Event, frozen=True):
         stream = state.streams[self.version.stream]
         is_news = stream.phase in MOVING or not (self.superseded or (stream.failure and stream.failure.why == self.why))
         stream.failure = Finding(self.why, now_s)
+        _settle(stream)
         if stream.phase in MOVING:
             stream.phase, stream.failed_moves = after(stream.phase, transitions.Event.FAILED), stream.failed_moves + 1
         return [Log("warning", "update failed", _about(stream, self.why, version=self.version.version))] * is_news

@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple
 from ....protocol.backoff import doubled
 from ...client.schemas import VersionInfo
 from ...engines.plugin_protocol import Reply
-from ..version_policy import Applied
+from ..version_policy import Applied, Order, identity
 from .transitions import MOVING, State
 
 RETRY_S: Final = 1.0
@@ -85,6 +85,12 @@ class Stream:
     """What the engine should report: the path of the last full load."""
     lost: str = ""
     """Why its weights are unknown until the next load. It is empty for the engine's start-up weights."""
+    goal: VersionInfo | None = None
+    """The version that it takes after a load, before it is served."""
+    least: Order = (0, 0)
+    """The version that will do if the way to the goal fails, or needs files."""
+    missed_goal: bool = False
+    """Whether its weights were lost on that way, so that the next load should not be of older files."""
     phase: State = State.IDLE
     target: VersionInfo | None = None
     """The version of the running attempt, or of the last one if that failed."""
@@ -98,6 +104,11 @@ class Stream:
     """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
     last_refused: tuple[VersionInfo, str] | None = None
     """It outlasts the engine's process, so that the next one does not start on that version."""
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether its weights are known, but older than its goal."""
+        return bool(self.applied and self.goal and self.applied.order < identity(self.goal).order)
 
     def reasons(self, lag: str, *, is_blocked: bool) -> list[str]:
         """Return this stream's own reasons for not being ready. `lag` is the daemon's part of them."""
@@ -160,7 +171,8 @@ class GatewayState:
         if (lost := self.model.lost) and not self.why(Fault.DOWN, Fault.NODE, Fault.SUSPENDED):
             return f"{lost}; requests are refused until the weights are reloaded"
         if not self.faults:
-            return ""
+            goal = self.model.goal
+            return f"the engine is catching up with version {goal.version}" if goal and self.model.catches_up else ""
         return self.why(Fault.BLOCKED) or f"the engine is not available: {self.why(min(self.faults))}"
 
     @property

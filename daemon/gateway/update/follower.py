@@ -14,7 +14,7 @@ import msgspec
 from ...client.aio_client import AsyncClient
 from ...client.errors import LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
 from ...client.fleet import FleetTurns
-from ...client.schemas import NextDelta, StreamStatus, VersionInfo
+from ...client.schemas import Backlog, NextDelta, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 from .doubt_tracker import DoubtTracker
 from .startup_files import is_read_at_start
@@ -182,6 +182,10 @@ class Follower:
         if self.current is not None and self.current < applied.order:
             await self._client.wait(self.target.stream, applied.version, timeout_s, epoch=applied.epoch)
             await self.look()
+
+    async def backlog(self, start: int | None = None) -> Backlog | None:
+        """Return what lies between the files, or a pending version, and the current one. Raises LocalError."""
+        return await self._client._backlog(self.target.stream, start)  # noqa: SLF001
 
     async def turns(self) -> FleetTurns:
         """Return the stream's engines that take turns to restart. Raises LocalError."""

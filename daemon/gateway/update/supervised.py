@@ -58,9 +58,12 @@ class SupervisedUpdater(Updater):
         self.turns.current()  # the weights that it has confirmed are about to be forgotten
         self.gate.dispatch(Stopped(why))
 
-    async def engine_started(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> None:
+    async def engine_started(
+        self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, least: VersionInfo | None = None
+    ) -> None:
         """Take over an engine that has started on a leased version, and release the lease by closing `holds`.
 
+        If the files were behind, `least` is the version that the engine has to reach before it serves.
         If nothing shows that the engine holds that version, a full reload follows. Raises VersionRefusedError if the
         version does not fit the model, and EngineGoneError.
         """
@@ -78,6 +81,7 @@ class SupervisedUpdater(Updater):
                 load = Load(held.stream, self.context.group.path_of(lease), identity(held), None)
                 await self.loader.adopt(load, self.pauses.for_update)
                 reported = (await self.context.engine.running()).path
+                await self.old_files.aim(least or held)
                 doubts = await self.slots.latest_doubts(model)
                 await holds.aclose()  # only a successful release proves that the files did not change meanwhile
             except (VersionRefusedError, EngineGoneError):
@@ -89,7 +93,7 @@ class SupervisedUpdater(Updater):
                 self.slots.label(held, reported, doubts)
                 why, checked_s = "the engine started on this version", time.monotonic() - began_s
                 self.switch.record(MoveInfo(held.stream, held.version, 0, 0.0, 0.0, 0.0, "start", why, checked_s))
-            self.turns.restarts.started(identity(held).order, files.setup, time.monotonic())
+            self.turns.restarts.started(identity(least or held).order, files.setup, time.monotonic())
             self.gate.dispatch(Diagnosed(Fault.DOWN))
 
     async def wait_outdated(self) -> str:
@@ -119,15 +123,15 @@ class SupervisedUpdater(Updater):
         return version if self.turns.current() else await super()._first_stop(follower, version)
 
     async def _vet(self, load: Load) -> None:
-        if not self.gate.restarting and self._files is not None:
+        if not self.state.why(Fault.DOWN) and self._files is not None:
             try:
                 change, setup = await asyncio.to_thread(self._files.compare, Path(load.path))
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
-            if change and not self.gate.restarting:
+            if change and not self.state.why(Fault.DOWN):
                 self.turns.restarts.need(Restart(load.applied.order, load.applied.manifest, setup, change))
                 self.turns.end_reload(load.stream)
                 self._postponed.append(load.applied.manifest)
                 raise PutOffError
-        if self.gate.restarting:
+        if self.state.why(Fault.DOWN):
             raise PutOffError

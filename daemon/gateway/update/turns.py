@@ -78,7 +78,7 @@ class Turns:
                     queue, why = None, ""
                 elif Fault.SUSPENDED in self._state.faults:
                     queue, why = None, "waits until the engine is woken up or resumed"
-                elif self._state.model.applied is None:
+                elif self._state.model.applied is None or self._state.model.catches_up:
                     return  # it has no weights to go on with
                 elif cause := self.restarts.back_off(time.monotonic()):
                     queue, why = None, f"that failed here: {cause}"

@@ -20,19 +20,20 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
 import structlog
 
 from ...client.errors import LocalError, UnknownVersionError
 from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
-from ..core.events import Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
+from ..core.events import Aimed, Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import Engine, EngineError
 from ..drivers.limits import Limits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
-from ..version_policy import Order, next_version
+from ..version_policy import Order, identity, next_version
 from .checks.engine_health import EngineHealth
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
@@ -41,6 +42,7 @@ from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
 from .loader import CHECK_REASON, Loader, VersionRefusedError, WeightsDifferError
+from .old_files import OldFiles
 from .pause import PauseControl
 from .switch import MoveInfo, PutOffError, VersionSwitch
 
@@ -49,6 +51,7 @@ _log: Final = structlog.get_logger(__name__)
 WATCH_S: Final = 1.0
 """How often an engine is asked what it holds. A restart takes longer, so none goes unnoticed."""
 _FIRST_LOOK_S: Final = 5.0
+_NO_VERSION: Final = "the engine holds no known version"
 
 
 class Updater:
@@ -76,7 +79,7 @@ class Updater:
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
         self.verifier = Verifier(context, verify_period_s)
-        self.turns = self.switch.turns
+        self.turns, self.old_files = self.switch.turns, OldFiles(context)
         self.notes: list[Callable[[], str]] = [self.turns.note]
         """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
         self._not_held = ""
@@ -186,6 +189,11 @@ class Updater:
                 await self._with_files(follower, version, "an adapter is loaded from its files")
             else:
                 await self._prepare_model(follower, version)
+                if stream.applied is None and (files := await self._files_before(newest)):
+                    version = files
+                    await self._with_files(follower, files, stream.lost or _NO_VERSION)
+                    await self.old_files.aim(newest)
+                    return self.gate.dispatch(Ended(stream.name))
                 is_absolute, version = not self.context.uses_sums(follower), await self._first_stop(follower, newest)
                 if isinstance(move := await self._without_files(follower, version), str):
                     can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
@@ -213,17 +221,32 @@ class Updater:
             await self.monitor.adopt()  # the engine may have the weights already
             if self.state.model.applied or self.state.unavailable:
                 raise PutOffError
+        if self.state.model.applied and follower.on_demand:
+            self.old_files.took_relative = not self.loader.relative_problem
         await self.slots.repair_if_suspect(version)
+
+    async def _files_before(self, version: VersionInfo) -> VersionInfo | None:
+        """Return older files for an engine without weights, if it should catch up with `version` from them."""
+        files = await self.old_files.for_reload(version) if version.on_demand and not self.turns.current() else None
+        if self.state.model.applied or self.gate.restarting:
+            raise PutOffError  # a supervisor has replaced the engine meanwhile
+        files = None if files and files.manifest == self._not_held else files
+        self.gate.dispatch(Aimed(version if files else None, identity(version).order))
+        return files
 
     async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
         """Return the model's version to load next. An engine that is far behind takes its deltas in stages."""
         applied = self.state.model.applied
         if applied is None or self.loader.mode == "full" or self.loader.plugin_problem:
             return version
+        goal = self.state.model.goal if self.state.model.catches_up else None
         if self.context.uses_sums(follower):
-            stop = await follower.first_stop(applied, version)
+            end = version
+            if goal and (order := identity(goal).order) < identity(version).order:  # a later one may need a restart
+                end = follower.find(order) or msgspec.structs.replace(goal, path=None, on_demand=False)
+            stop = await follower.first_stop(applied, end)
         else:
-            stop = version if self._loads_without_stop else follower.logged_stop(applied, version)
+            stop = version if self._loads_without_stop or goal else follower.logged_stop(applied, version)
         return version if stop.manifest in self.state.refusals(stop.stream) else stop
 
     def _judge_stop(self, move: MoveInfo, *, was_stop: bool) -> None:
@@ -240,7 +263,7 @@ class Updater:
         """Update the model by a delta alone if that saves a wait for its files. Otherwise return why they are used."""
         model = self.state.model
         if (applied := model.applied) is None:
-            return model.lost or "the engine holds no known version"
+            return model.lost or _NO_VERSION
         if not follower.on_demand:
             may_skip = self.loader.may_skip_files and not (version.proven or self.verifier.starved)
             try:

@@ -243,6 +243,29 @@ class Leader(OtherNodes):
         behind = (f"{seat.name}: {seat.state or 'fetching'}" for seat in self.seats if seat.lacks(version))
         return next(((f"waiting for {text}", True) for text in behind), None)
 
+    def common_files(self, own: int) -> int | None:
+        """Return the version of the newest files, since files only go forwards. A node of 0.3.0 reports none."""
+        known = self._files()
+        return max(own, *known) if len(known) == len(self.seats) else None
+
+    def _files(self) -> list[int]:
+        return [seat.report.files for seat in self.seats if seat.report and seat.report.files is not None]
+
+    async def align_files(self) -> None:
+        """While the engine serves, have all nodes follow one that has rebuilt its files, so that no start waits."""
+        model, tried = self._updater.context.model, ""
+        while True:
+            await asyncio.sleep(REPORT_S)
+            own = model.status.files.version if model.status and model.status.files else None
+            if own is None or model.current is None or self._updater.state.blocked or {own} == {own, *self._files()}:
+                continue
+            version = model.find((model.current[0], max(own, *self._files())))
+            if version and version.manifest != tried:
+                tried = version.manifest
+                with contextlib.suppress(LocalError, GroupNotReadyError):  # the next start rebuilds them then
+                    async with self._updater.context.group.holding(version):
+                        pass
+
     def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
         """Hold the version on all nodes, which rebuild it at the same time. A hold that fails is a lease that fails."""
         del client

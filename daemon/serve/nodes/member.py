@@ -139,6 +139,7 @@ class MemberNode:
                 if have != self._state.version:
                     self._changed.set()
                 self._update(version=have, state="" if is_current else describe(status)[:MAX_TEXT])
+                self._update(files=status.files.version if status.files else None)
                 await self._client.wait(stream, have[1] + 1 if have else 0, 1.0, epoch=have[0] if have else None)
             except LocalError as error:
                 self._update(state=error.args[0][:MAX_TEXT])

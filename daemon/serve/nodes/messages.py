@@ -37,6 +37,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The bearer token for those requests."""
     version: Version | None = None
     """The newest that is committed there."""
+    files: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None = None
+    """The version of its files, if it rebuilds them on demand."""
     state: _Text = ""
     """Why it does not have the latest version, or ""."""
     start: _Word = ""

@@ -199,6 +199,8 @@ class Daemon:
                 return schemas.VersionList([self._info(each) for each in replica.versions[replica.current : 0 : -1]])
             case ["streams", stream, "next-delta"]:
                 return await self._next_delta(stream, query)
+            case ["streams", stream, "backlog"]:
+                return self._backlog(stream, query["from"])
             case ["streams", stream, "leases"]:
                 return await self._lease(stream, body.version, body.ttl_s)
             case ["streams", _, "leases", name] if ask.method == "PUT":
@@ -260,6 +262,17 @@ class Daemon:
             lag=head.number - replica.current,
             doubts=replica.doubts,
             files=files,
+        )
+
+    def _backlog(self, stream: str, number: int | None) -> schemas.Backlog:
+        replica = self.replicas[stream]
+        if not replica.slots or not replica.slots[-1] <= (number or replica.current) <= replica.current:
+            raise errors.UnknownVersionError(f"version {number} is not on this node")
+        way = replica.versions[number or replica.slots[-1] : replica.current + 1]
+        changed = [] if way[0].setup == way[-1].setup else ["config.json"]
+        has_deltas = all(each.has_delta for each in way[1:])
+        return schemas.Backlog(
+            start=self._info(way[0]), end=self._info(way[-1]), changed_files=changed if has_deltas else None
         )
 
     async def _next_delta(self, stream: str, query: dict[str, Any]) -> schemas.NextDelta:

@@ -61,6 +61,16 @@ class Supervisor:
             return "there is no version to start on"
         skipped = world.versions[MODEL][version.number + 1 : held[0] + 1]
         updater.gate.dispatch(StartsFailed({each.manifest: "it did not start" for each in skipped if each.bad}))
+        least, old_files = None, updater.old_files
+        if (
+            world.scenario.on_demand
+            and len(clients) == 1
+            and old_files.takes_relative(has_plugin=world.scenario.plugin)
+        ):
+            backlog = await updater.context.model.backlog()
+            if backlog and old_files.will_do(backlog) and not world.versions[MODEL][backlog.start.version].bad:
+                version, least = world.versions[MODEL][backlog.start.version], backlog.end
+                world.reach(self._api.name, "start on files that are behind")
         async with contextlib.AsyncExitStack() as holds:
             leases = [await holds.enter_async_context(each.lease(MODEL, version.number)) for each in clients]
             await asyncio.sleep(world.scenario.reload_s)
@@ -68,7 +78,7 @@ class Supervisor:
             updater.limits.measured(world.scenario.reload_s)
 
             async def attend() -> str:
-                await updater.engine_started(leases[0], _Files(world, version), holds)
+                await updater.engine_started(leases[0], _Files(world, version), holds, least)
                 with contextlib.suppress(LocalError):
                     await holds.aclose()
                 return await first(self._outdated(updater), self._hung(updater))
