@@ -20,7 +20,7 @@ import structlog
 
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
-from ...protocol.ids import short
+from ...protocol.ids import digest, short
 from ...protocol.wire.manifest import Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotsBusyError, StorageError
@@ -39,6 +39,14 @@ _log: Final = structlog.get_logger(__name__)
 
 MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
+
+AUTO_STEPS: Final = 320
+AUTO_SHARE: Final = 1.25
+"""By default, a chain is long at this many steps or this share of the model, for which a home is sized. The patches and
+the rebuild then write under 1.5% of the model for each step, if a step changes at most 1% of it."""
+
+_SPREAD: Final = 0.3
+"""Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""
 
 _METADATA_WAIT_S: Final = 5.0
 """How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
@@ -61,7 +69,8 @@ class _Demand:
 class OnDemand:
     """One stream's pending commits and the reasons to rebuild its files. `run` is its task.
 
-    The chain is long once its patches exceed `pending_share` of the model and MIN_PENDING_BYTES.
+    The chain is long once its patches exceed `pending_share` of the model and MIN_PENDING_BYTES. Without a share, the
+    automatic limits apply.
     """
 
     def __init__(
@@ -89,7 +98,7 @@ class OnDemand:
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
         self.catch_up = CatchUp()
-        self.pending_share = 0.05
+        self.pending_share: float | None = None
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
         self.refusal = ""
@@ -160,10 +169,20 @@ class OnDemand:
             if self._schedule.route is None:  # or the error is that of a rebuild which is still due
                 self._failures.last = None
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
-            # A rebuild must begin while its undo journal still fits, and one more step may arrive before the next look.
-            journal_bytes = DECODED_PER_PATCH_BYTE * (self._pending.size_bytes + size_of(route[count - 1]))
-            if await asyncio.to_thread(Files().free_bytes, self._slots.directory) < journal_bytes:
+            if base and await asyncio.to_thread(self._lacks_room, base, self._pending.size_bytes, route[count - 1]):
                 self.make_room()
+
+    def _lacks_room(self, base: Slot, pending_bytes: int, last: Transition) -> bool:
+        """Return whether a rebuild must begin now, while its undo journal or else a second copy still fits. Blocks."""
+        soon_bytes = (pending_bytes + size_of(last)) / self._scale(base)  # a step may arrive before the next look
+        needed_bytes = min(DECODED_PER_PATCH_BYTE * soon_bytes, base.layout.size + soon_bytes - pending_bytes)
+        files = Files()
+        is_home_full = files.free_bytes(self._store.root) < soon_bytes - pending_bytes
+        return is_home_full or files.free_bytes(self._slots.directory) < needed_bytes
+
+    def _scale(self, base: Slot) -> float:
+        """Return the share of each automatic limit that applies on this host until its next rebuild."""
+        return 1 - _SPREAD * digest(self._driver.node + base.manifest)[0] / 256
 
     def _ahead(self) -> Chain:
         """Return the part of the offered chain that the newest slot has not taken. It may start from a snapshot."""
@@ -231,13 +250,21 @@ class OnDemand:
             return steps, "the disk had no room for more pending patches"
         if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
             return steps, "a new epoch began"
-        if (behind := steps[-1].version - base.version) >= MAX_PENDING_STEPS:
+        if (behind := steps[-1].version - base.version) >= MAX_PENDING_STEPS * self._scale(base):
             return steps, f"the files were {behind} versions behind"
-        if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
+        if reason := self._why_long(base):
             if not self.catch_up.holds_slot(is_read=bool(self.being_read())):
-                return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
+                return steps, reason
             self._schedule.retry_later()
         return (), ""
+
+    def _why_long(self, base: Slot) -> str:
+        count, scale = len(self._pending.steps), self._scale(base)
+        if self.pending_share is None and count >= AUTO_STEPS * scale:
+            return f"{count} steps were pending"
+        share = self.pending_share or round(AUTO_SHARE * scale, 2)
+        is_long = self._pending.size_bytes > max(share * base.layout.size, MIN_PENDING_BYTES)
+        return f"the pending patches exceeded {share * 100:g}% of the model" if is_long else ""
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
