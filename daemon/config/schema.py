@@ -169,13 +169,12 @@ class Storage(Section, frozen=True):
         _doc("When the files are updated: at 'each_step', or 'on_demand' when something reads them."),
     ] = "each_step"
     pending_share: Annotated[
-        float,
-        msgspec.Meta(gt=0),
+        Annotated[float, msgspec.Meta(gt=0)] | Literal["auto"],
         _doc(
             "With 'on_demand', the files are also updated once the pending patches exceed this share of the model "
-            "and 1 MiB."
+            "and 1 MiB. 'auto' waits for 224 to 320 steps or about the model's size, differently on each host."
         ),
-    ] = 0.05
+    ] = "auto"
 
     @property
     def whole_versions(self) -> int:

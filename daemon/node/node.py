@@ -316,7 +316,7 @@ class Node:
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
         )
-        made.rebuilds.pending_share = storage.pending_share
+        made.rebuilds.pending_share = None if storage.pending_share == "auto" else storage.pending_share
         self.replicas[stream] = made
         upkeep = Scrubber(
             made, self.driver.peers.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
