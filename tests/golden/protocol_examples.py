@@ -22,6 +22,7 @@ from patchswarm.protocol.wire.layout import File, Layout, Region, Role, decode_l
 from patchswarm.protocol.wire.manifest import (
     Beacon,
     BlobRef,
+    CheckResult,
     Head,
     Header,
     IndexPage,
@@ -262,6 +263,10 @@ EXAMPLES: dict[str, Example] = {
     "signed-beacon": signed(BEACON, PUBLISHER),
     "signed-revocation": signed(REVOCATION, CA),
     "signed-node": signed(RECORD, NODE),
+    "signed-node-vouches": signed(
+        replace(RECORD, checks=(CheckResult(bytes(16), failed=True),), vouches=(CheckResult(bytes(range(16)), b"\5"),)),
+        NODE,
+    ),
     "signed-node-grants": signed(replace(RECORD, controllers=(named("node"),)), NODE),
     "signed-node-on-demand": signed(replace(RECORD, on_demand=True), NODE),
     "signed-router-key": signed(ROUTER_KEY, NODE),

@@ -27,7 +27,7 @@ _LIBRARIES: Final = sorted(
 )
 """Engines choose kernels by what is installed. This is read at import, like the plugin's own code."""
 _OF_THE_HOST: Final = re.compile(
-    r"(^|_)(KEY|PORTS?|IPS?|ID|HOST|HOSTNAME|ADDR|URL|BIND|NIC|SEGMENT|(DP|LOCAL|NODE)_RANK)(_|$)|^_name_or_path$"
+    r"_(KEY|PORT|IPS?|ID|HOST|HOSTNAME|ADDR|URL|BIND|SEGMENT)$|_(PORT|NIC)_|_(DP|LOCAL|NODE)_RANK|^_name_or_path$"
 )
 
 

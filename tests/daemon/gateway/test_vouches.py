@@ -112,5 +112,5 @@ def test_the_identity_has_the_settings_and_nothing_of_the_host():
         return identity("engine", [{"nested": settings}])
 
     assert of() == of(VLLM_CPU_OMP_THREADS_BIND="0-7", VLLM_NCCL_SO_PATH="/a", SGLANG_HOST_IP="b", SGLANG_RUN_ID="c")
-    others = of(SGLANG_FAST_PATH="1"), of(SGLANG_SUPPORT_FP8="1"), of(kv_lora_rank=1), of(kv_lora_rank=2)
+    others = of(SGLANG_FAST_PATH="1"), of(SGLANG_HOST_STAGING="1"), of(kv_lora_rank=1), of(kv_lora_rank=2)
     assert len({of(), *others}) == 5

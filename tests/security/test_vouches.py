@@ -1,0 +1,76 @@
+"""Whose delta checks the fleet believes, and for how long."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from click.testing import CliRunner
+from daemon.single import Single, until
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.client.fleet import Registration
+from patchswarm.daemon.pki import ca
+from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.service import fleet_service, vouches
+from patchswarm.protocol.wire.enrollment import decode_token
+from patchswarm.protocol.wire.manifest import CheckResult
+from patchswarm.protocol.wire.messages import ObjectKind
+
+A, B, C = (CheckResult(bytes([number]) * 16, b"\3") for number in range(3))
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    monkeypatch.setattr(fleet_service, "_EXPIRY_S", 0.02)
+
+
+async def run(node, *words):
+    environment = {"PATCHSWARM_HOME": str(node.home.root), "PATCHSWARM_SOCKET": str(node.config.local.socket)}
+    return await asyncio.to_thread(CliRunner().invoke, main, words, env=environment)
+
+
+def vouched(node):
+    return node.node.service.hosts.vouches().vouched
+
+
+async def report(node, result, head):
+    node.node.service.hosts.register(result.key.hex(), Registration(check=result, ttl_s=600))
+    await until(lambda: result in getattr(head.driver.swarm.gossip.nodes.get(node.driver.node), "checks", ()))
+
+
+async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, fleet, monkeypatch):
+    token = (await run(head, "invite", "--uses", "5")).stdout.strip()
+    assert (await run(head, "vouch", "grant", token)).exit_code == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(ca, "issue", partial(ca.issue, invite=decode_token(token).invite))
+        witness = await fleet("witness")
+    other = await fleet("other")
+    monkeypatch.setattr(other.driver, "set_checks", lambda own, _, tell=other.driver.set_checks: tell(own, (B,)))
+    await report(other, B, head)
+    await report(other, CheckResult(A.key, failed=True), head)
+    await report(witness, A, head)
+    await until(lambda: vouched(other))
+    assert vouched(head) == vouched(other) == [A]
+    assert "on the head" in (await run(other, "vouch", "grant", other.driver.node.hex())).stderr
+    assert "no witness" in (await run(head, "vouch", "withdraw", other.driver.node.hex())).stderr
+    assert "check passed" in (await run(other, "vouch", "list")).stdout
+
+    await witness.stop()
+    await head.stop()
+    await other.stop()
+    async with Single(other.home, other.config).running() as again:
+        assert vouched(again) == [A]
+    async with Single(head.home, head.config).running() as again:
+        await report(again, C, again)
+        await until(lambda: vouched(again) == [A, C])
+        again.driver.publish(ObjectKind.REVOCATION, revocation(head.identity, witness.driver.node, None))
+        await until(lambda: vouched(again) == [CheckResult(A.key), C])
+
+
+async def test_the_oldest_result_makes_way_and_stays_away(head, monkeypatch):
+    monkeypatch.setattr(vouches, "MAX_CHECKS", 2)
+    for result in (A, B, C):
+        await report(head, result, head)
+    for _ in range(2):
+        await head.node.service.hosts.set_witness("ab" * 32, granted=True)
+        assert vouched(head) == [B, C]
