@@ -52,6 +52,7 @@ from .fleet import (
     turns_call,
     vouches_call,
 )
+from .job import job_header
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .reading import not_arrived, open_tensors
 from .schemas import (
@@ -130,7 +131,7 @@ class AsyncConnection:
                 ask.method,
                 url.with_query(given) if given else url,
                 data=data,
-                headers={} if data is None else {"Content-Type": "application/json"},
+                headers={} if data is None else {"Content-Type": "application/json", **job_header()},
                 timeout=aiohttp.ClientTimeout(total=None, sock_read=timeout_s),
             ) as response:
                 if not 200 <= response.status < 300:

@@ -18,6 +18,7 @@ from ..errors import BadInputError
 from ..runtime import home_holder
 from . import discovery
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
+from .job import job_header
 from .schemas import Problem
 from .text import check_text
 
@@ -103,7 +104,7 @@ class DaemonAddress:
         given = {name: str(value) for name, value in (query or {}).items() if value is not None}
         target = path + ("?" + urllib.parse.urlencode(given) if given else "")
         data = None if body is None else msgspec.json.encode(body)
-        headers = self.headers if data is None else {**self.headers, "Content-Type": "application/json"}
+        headers = self.headers if data is None else {**self.headers, "Content-Type": "application/json", **job_header()}
         if descriptors is not None:
             headers = {**headers, DESCRIPTOR: "1"}
         connection = self._connect(descriptors)

@@ -295,6 +295,8 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Hosts fetch what is encoded while the rest still is; False only to compare."""
     allow_incomplete: bool = False
     """Publish even if shards or weights are missing."""
+    job: Annotated[str, msgspec.Meta(max_length=512)] = ""
+    """On a node with a publish token, the training job. The default is the header Patchswarm-Job."""
 
 
 class PublishProgress(msgspec.Struct, frozen=True, kw_only=True):

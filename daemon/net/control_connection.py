@@ -60,6 +60,8 @@ class Handshaker:
         """The enrollments in progress."""
         self.accept_tunnel: Callable[[bytes, Streams], Awaitable[None]] | None = None
         """Runs a tunnel that the member with this key dialed."""
+        self.accept_trainer: Callable[[bytes, Streams], Awaitable[None]] | None = None
+        """On a head, answers the member with this key, which wants to publish."""
         self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
@@ -107,8 +109,10 @@ class Handshaker:
                 await self._serve_join(reader, writer)
             case tls.TunnelEnd(key) if self.accept_tunnel is not None:
                 await self.accept_tunnel(key, (reader, writer))
+            case tls.PublishEnd(key) if self.accept_trainer is not None:
+                await self.accept_trainer(key, (reader, writer))
             case refused:
-                _log.debug("connection refused", reason=refused.why if isinstance(refused, tls.Refused) else "a tunnel")
+                _log.debug("connection refused", reason=refused.why if isinstance(refused, tls.Refused) else "unserved")
                 writer.transport.abort()
 
     async def _serve_join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

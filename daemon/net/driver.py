@@ -47,7 +47,7 @@ from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
 from ..pki.known_peers import stored_peers
 from ..pki.renewal import CertificateRenewal
-from ..pki.tls import ALPN_TUNNEL
+from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
 from .control_connection import Handshaker
 from .data.chunk_io import Kept
 from .data.receiver import ChunkStored
@@ -104,6 +104,8 @@ class SwarmDriver:
         client_tls = identity.client_tls()
         self.tunnel_tls = identity.client_tls()
         self.tunnel_tls.set_alpn_protocols([ALPN_TUNNEL])
+        self.publish_tls = identity.client_tls()
+        self.publish_tls.set_alpn_protocols([ALPN_PUBLISH])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
         self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
         self.swarm.downloader.planner.prefers_steps = self._record.on_demand
@@ -111,7 +113,7 @@ class SwarmDriver:
             identity,
             self.swarm,
             self._record,
-            (self._server_tls, client_tls, self.tunnel_tls),
+            (self._server_tls, client_tls, self.tunnel_tls, self.publish_tls),
             self.peers.tell,
             self._announce_record,
             dial=lambda address: self._run_effect(Dial(address)),
@@ -351,6 +353,12 @@ class SwarmDriver:
         await asyncio.to_thread(self._catalog.put, GRANTS, b"".join(nodes))
         self._record.controllers = nodes
         self._announce_record()
+
+    def set_trainers(self, streams: dict[bytes, str]) -> None:
+        """Advertise the nodes that may control generation for one stream each, because they may publish it."""
+        if streams != self._record.trainers:
+            self._record.trainers = streams
+            self._announce_record()
 
     def _announce_record(self) -> None:
         self._record.follow = tuple(self.swarm.settings.follow)

@@ -11,7 +11,16 @@ from typing import Final
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import FUTURE_S, LIVELY_S
 from ...protocol.gossip.state import MAX_STREAMS
-from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, CheckResult, EngineState, Head, NodeRecord
+from ...protocol.wire.manifest import (
+    MAX_CONTROLLERS,
+    MAX_LABEL,
+    REVISION,
+    SERIAL_BITS,
+    CheckResult,
+    EngineState,
+    Head,
+    NodeRecord,
+)
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
@@ -66,6 +75,7 @@ class OwnRecord:
         self.vouches: tuple[CheckResult, ...] = ()
         granted = catalog.get(GRANTS) or b""
         self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
+        self.trainers: dict[bytes, str] = {}
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
@@ -101,6 +111,7 @@ class OwnRecord:
         self._clock_offset_s = time.time() - time.monotonic()
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
+        trainers = sorted(self.trainers.keys() - self.controllers)[: MAX_CONTROLLERS - len(self.controllers)]
         record = NodeRecord(
             own.node_public_key,
             self.incarnation,
@@ -116,7 +127,8 @@ class OwnRecord:
             follow=_fitted(self.follow),
             seeding=self.seeding,
             routing=self.routing,
-            controllers=self.controllers,
+            controllers=(*trainers, *self.controllers),
+            scopes=tuple(self.trainers[node] for node in trainers),
             on_demand=self.on_demand,
             slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
             engines=self.engines,

@@ -48,6 +48,7 @@ from ..net.driver import LocalEffect, SwarmDriver
 from ..net.listener import bind
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
+from ..pki.publish_right import PublishRight
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
 from ..publish.publisher import Publisher
@@ -69,6 +70,8 @@ from ..service.fleet_service import FleetService
 from ..service.node_service import NodeService
 from ..service.patch_info import PatchInspector
 from ..service.stream_lifecycle import StreamLifecycle
+from ..service.tensors.remote_head import RemoteHead
+from ..service.tensors.remote_trainers import RemoteTrainers
 from ..service.tensors.server import TensorServer
 from ..service.tensors.sharded_session import ShardedSessions
 from ..sharded.trainer_node import TrainerNode
@@ -226,11 +229,25 @@ class Node:
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
-        self._tensors = TensorServer(
-            ShardedSessions(
-                encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key, hosts.published
-            )
+        remote_head = None
+        if right := PublishRight.load(identity.keys):
+            remote_head = RemoteHead(self.driver, right)
+            if not self._is_head:
+                self._trainer.seed_only(right.stream)
+        sessions = ShardedSessions(
+            encoding,
+            config,
+            self.publisher,
+            self._trainer,
+            self.replicas,
+            identity.node_key,
+            hosts.published,
+            remote_head,
         )
+        self._tensors = TensorServer(sessions)
+        self._remote_trainers = RemoteTrainers(sessions, issuer.invites)
+        if self._is_head:
+            self.driver.handshaker.accept_trainer = self._remote_trainers.accept
         self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._tasks = asyncio.TaskGroup()
 
@@ -259,6 +276,7 @@ class Node:
             self._tasks.create_task(self._run_fleet())
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
+                self._tasks.create_task(self._remote_trainers.run())
             if self._mirroring is not None:
                 self._tasks.create_task(self._mirroring.run())
             gateway, stop_gateway = None, asyncio.Event()

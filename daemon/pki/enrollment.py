@@ -59,6 +59,7 @@ from . import ca, identity, invites, issuers, tls
 from .identity import Identity
 from .issuers import ClusterView
 from .known_peers import store_peers
+from .publish_right import PublishRight
 from .stored import read_gossip
 
 EXCHANGE_TIMEOUT_S: Final = 10.0
@@ -146,8 +147,15 @@ class Issuer:
         return Welcome(ca.to_der(certificates), membership, self.seeds)
 
 
-def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int = 1) -> str:
-    """Make an invite on this node; returns its one-line token. Raises DaemonError."""
+def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int = 1, publish: str = "") -> str:
+    """Make an invite on this node; returns its one-line token. Raises DaemonError.
+
+    The nodes that join with it may publish the stream `publish` through this one.
+    """
+    if publish:
+        record, key = read_gossip(own, home).streams.get(publish), own.publisher_key
+        if key is None or (record and record.publisher != key.public_key().public_bytes_raw()):
+            raise RefusedError(f"this node does not sign stream {publish}; run 'patchswarm invite' on its head")
     if own.issuing is None:
         raise RefusedError("this node cannot enroll others; run 'patchswarm invite' on the head")
     if not config.node.addresses:
@@ -156,7 +164,7 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
             'set node.advertise = ["HOST:PORT"], restart its daemon, and invite again'
         )
     now_s = _utc_now().timestamp()
-    made, secret = invites.create(home.invites, ttl_s=ttl_s, uses=uses, now_s=now_s)
+    made, secret = invites.create(home.invites, ttl_s=ttl_s, uses=uses, now_s=now_s, publish=publish)
     home.return_to_owner()
     addresses, grant = config.node.addresses, b""
     if uses > 1:  # only one node can guarantee a single use
@@ -164,7 +172,8 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
         grant = sign(Grant(made, digest(secret), not_after, uses, own.issuing.record), own.issuing.key)
         others = issuers.issuer_addresses(read_gossip(own, home), own.node_id)
         addresses = tuple(dict.fromkeys((*addresses, *others)))[:8]
-    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant))
+    right = (publish, config.node.site) if publish else None
+    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant, right))
 
 
 async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, issuer: Issuer) -> None:
@@ -263,6 +272,8 @@ async def join(
         node["listen"] = listen or ""
     if advertise:
         node["advertise"] = advertise
+    if token.publish and not streams:
+        streams = {"follow": token.publish[:1]}
     settings = {"node": node, "storage": storage or {}, "local": local or {}, "streams": streams or {}}
     node_key = Ed25519PrivateKey.generate()
     public_key = node_key.public_key().public_bytes_raw()
@@ -272,6 +283,8 @@ async def join(
         welcome = done.welcome
         certificates = check_issued(welcome.certificate, welcome.membership, public_key, done.ca_certificate)
         identity.write_member(home, node_key, certificates, welcome.membership, done.ca_certificate)
+        if token.publish:
+            PublishRight(token.publish[0], token.issuer).save(home.keys)
         if config.node.listen and not config.node.addresses:
             node["advertise"] = (format_host(done.own_host),)  # the port is that of node.listen
         node["seeds"] = tuple(dict.fromkeys((done.address, *welcome.seeds)))

@@ -2,6 +2,7 @@
 
 `ID.json` holds the secret's hash, never the secret. A use is durable before the certificate is sent, and a retry with
 the same key costs none. `ID.uses` lists the nodes that gossip shows to have used the invite, at any issuer.
+`ID.publish` names a stream that they may publish until the invite is withdrawn, even after it has expired.
 """
 
 from __future__ import annotations
@@ -46,17 +47,19 @@ class InviteRefusedError(Exception):
         self.reason = reason
 
 
-def create(folder: Path, *, ttl_s: float, uses: int, now_s: float) -> tuple[bytes, bytes]:
+def create(folder: Path, *, ttl_s: float, uses: int, now_s: float, publish: str = "") -> tuple[bytes, bytes]:
     """A new invite's id (8 bytes) and secret (32 bytes)."""
     invite, secret = secrets.token_bytes(8), secrets.token_bytes(32)
     with _lock(folder):
         for old in _all(folder):
-            if now_s > old.expires_s + _KEEP_S:
+            if now_s > old.expires_s + _KEEP_S and not _path(folder, old.id).with_suffix(".publish").exists():
                 _path(folder, old.id).unlink(missing_ok=True)
                 _path(folder, old.id).with_suffix(".uses").unlink(missing_ok=True)
         for path in folder.glob("*.uses"):
             if now_s > path.stat().st_mtime + _KEEP_USES_S and not path.with_suffix(".json").exists():
                 path.unlink()
+        if publish:
+            write_private(_path(folder, invite.hex()).with_suffix(".publish"), publish.encode(), inherit_owner=True)
         _write(
             folder,
             Invite(
@@ -109,6 +112,15 @@ def redeem(folder: Path, invite: bytes, secret: bytes, node_id: bytes, *, now_s:
 def listing(folder: Path) -> list[Invite]:
     """All invites, oldest first."""
     return sorted(_all(folder), key=lambda invite: invite.created_s)
+
+
+def for_publishing(folder: Path) -> list[tuple[str, Invite]]:
+    """Return the invites that carry the right to publish, each after its stream. Raises HomeError."""
+    try:
+        found = ((path, _read(path.with_suffix(".json"))) for path in folder.glob("*.publish"))
+        return [(path.read_text("ascii", "replace"), invite) for path, invite in found if invite]
+    except OSError as error:
+        raise HomeError(f"{error.filename}: cannot read it: {reason(error)}") from None
 
 
 def withdraw(folder: Path, invite_id: str) -> bool:

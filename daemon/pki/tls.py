@@ -26,6 +26,7 @@ from .ca import public_key_of
 ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"
 ALPN_TUNNEL: Final = "patchswarm-tunnel/1"
+ALPN_PUBLISH: Final = "patchswarm-publish/1"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -40,6 +41,13 @@ class Member:
 @dataclass(frozen=True)
 class TunnelEnd:
     """Like `Member`, on a connection that carries requests for gateways."""
+
+    node_key: bytes
+
+
+@dataclass(frozen=True)
+class PublishEnd:
+    """Like `Member`, on a connection between a trainer node and its head."""
 
     node_key: bytes
 
@@ -61,7 +69,7 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
-    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL])
+    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL, ALPN_PUBLISH])
     context.num_tickets = 0  # no resumption: every connection proves its key afresh
     return context
 
@@ -86,15 +94,17 @@ def joiner_context(authority_der: bytes | None) -> ssl.SSLContext:
     return context
 
 
-def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | Joiner | Refused:
+def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | PublishEnd | Joiner | Refused:
     """Decide what an accepted connection may be used for, after its handshake."""
     protocol = tls.selected_alpn_protocol()
     if protocol == ALPN_JOIN:
         return Joiner()
-    if protocol not in {ALPN, ALPN_TUNNEL}:
+    if protocol not in {ALPN, ALPN_TUNNEL, ALPN_PUBLISH}:
         return Refused("unsupported ALPN protocol")
     try:
-        return (Member if protocol == ALPN else TunnelEnd)(peer_node_key(tls))
+        return (Member if protocol == ALPN else TunnelEnd if protocol == ALPN_TUNNEL else PublishEnd)(
+            peer_node_key(tls)
+        )
     except ValueError as error:
         return Refused(str(error))
 

@@ -1,7 +1,7 @@
 """Decide which nodes may control generation, and keep the grants that this node has made.
 
 Everything comes from gossip. An issuer, such as the head, has the right and lists in its own record the nodes to which
-it grants it. The node that publishes a stream has the right for that stream.
+it grants it. A stream's head has the right for that stream, and so have the nodes that it lets publish.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ def controllers(gossip: Gossip) -> dict[bytes, Controller]:
     nodes = gossip.nodes
     issuers = {node for node, record in nodes.items() if is_issuer(record.issuer_proof, node, gossip.members)}
     granters: dict[bytes, list[str]] = {}
-    for issuer in sorted(issuers):
-        for node in nodes[issuer].controllers:
-            granters.setdefault(node, []).append(issuer.hex())
     published: dict[bytes, list[str]] = {}
+    for issuer in sorted(issuers):
+        listed, scopes = nodes[issuer].controllers, nodes[issuer].scopes
+        for node, stream in zip(listed, scopes, strict=False):
+            published.setdefault(node, []).append(stream)
+        for node in listed[len(scopes) :]:
+            granters.setdefault(node, []).append(issuer.hex())
     for stream, record in gossip.streams.items():
         patches = (each for each in gossip.routes(stream) if each.epoch == record.epoch)
         if latest := max(patches, key=lambda each: each.version, default=None):

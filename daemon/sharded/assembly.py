@@ -20,12 +20,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain, hosted_versions, needed_chain
 from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
@@ -54,7 +56,9 @@ from ..publish.chunk_sizing import MIN_CHUNK_BYTES
 from ..publish.context import PublishContext, Signed
 from ..publish.publisher import Reservation
 from ..publish.version_encoder import FIRST_PATCH_SHARE
+from ..replica.upkeep.maintenance import going_on
 from ..runtime.threads import finish
+from .step_copies import keep_step
 
 _T = TypeVar("_T")
 
@@ -87,7 +91,10 @@ class Assembly:
         stream = reserved.stream
         epoch, latest = reserved.open_stream(), self._gossip.head(stream)
         self._latest = self._gossip.head_digest(stream) or b""
-        parent = (self._latest, latest.attempt) if latest and latest.epoch == epoch else (b"", b"")
+        parent = b"", b""
+        # The last version of an earlier epoch may have been lost with its head.
+        if latest and (latest.epoch == epoch or self._latest in hosted_versions(self._driver.swarm.presence, stream)):
+            parent = self._latest, latest.attempt
         known = self._driver.view.transition_to(stream, parent[0])
         is_step = known is not None and known.kind is Route.STEP and layout.size > 0
         self._patch_share = max(size_of(known) / layout.size, 1e-5) if known and is_step else FIRST_PATCH_SHARE
@@ -117,10 +124,13 @@ class Assembly:
         """The CPU seconds that verifying the reports and joining their hashes took."""
 
     def snapshot_due(self, full_every: int) -> bool:
-        """Return whether a new host's patch chain is missing, too long, or depends on a node that has left."""
+        """Return whether a new host's patch chain is missing, too long, or has left with a trainer node."""
         grant = self.grant
         chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
-        if not chain or any(part.node not in self._nodes for patch in chain for part in patch.parts):
+        here = {patch.attempt for patch in self._driver.view.complete(grant.stream)}
+        needed = needed_chain(self._gossip, self._driver.swarm.presence, grant.stream)
+        makers = {part.node for patch in needed if patch.attempt not in here for part in patch.parts if part.count}
+        if not chain or not makers.issubset(self._nodes):
             return True
         return bool(due_anchors(grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every))
 
@@ -217,6 +227,8 @@ class Assembly:
         head, stream = self._driver.node, self._reserved.stream
         assignable = self._driver.swarm.presence.assignable(stream)
         nodes = {node: record for node, record in assignable.items() if node not in self._nodes[1:]}
+        if head in nodes and (trainer := self._gossip.nodes.get(self._nodes[-1])):  # a head without a rank may be far
+            nodes[head] = replace(nodes[head], site=trainer.site)
         return assign_relays(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
 
     async def _commit(self, reports: Sequence[PartReport]) -> Assembled:
@@ -235,6 +247,8 @@ class Assembly:
             await self._give_up()
             raise
         self._committed = True
+        with going_on("could not keep a copy of a step"):
+            await keep_step(self._context, patches[0], manifest.size)
         elements, changed = sum(each.elements for each in reports), sum(each.changed for each in reports)
         return Assembled(manifest, patches[0], elements, changed)
 

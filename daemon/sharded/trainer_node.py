@@ -11,7 +11,7 @@ from typing import Final
 
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
+from ...protocol.sharding.bootstrap_chain import needed_chain
 from ...protocol.sharding.records import Grant
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition
@@ -67,8 +67,13 @@ class TrainerNode:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         for path in folder.glob("*/"):
             self._baseline(path.name)
-            if (path / _SEEDING).exists() and not self._keeps_replica(path.name):
-                self._driver.swarm.downloader.planner.seeding.add(path.name)
+            if (path / _SEEDING).exists():
+                self.seed_only(path.name)
+
+    def seed_only(self, stream: str) -> None:
+        """Download no copy of a stream, unless the configuration asks for one. Call it before the swarm runs."""
+        if not self._keeps_replica(stream):
+            self._driver.swarm.downloader.planner.seeding.add(stream)
 
     async def run(self) -> None:
         """Free the storage that new versions and deleted streams leave unused, until cancelled."""
@@ -130,7 +135,7 @@ class TrainerNode:
 
     def lost_chunks(self, stream: str) -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need."""
-        chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
+        chain = needed_chain(self._gossip, self._driver.swarm.presence, stream)
         if all(self._context.store.has(name) for patch in chain for name in self._own_chunks(patch)):
             return False
         self._driver.rescan(stream)  # stop advertising them
@@ -192,12 +197,13 @@ class TrainerNode:
             self._driver.give_up(pending.attempt)
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
-        replica, part = self._replica(stream), Part(self._context, grant, layout, baseline)
+        replica = self._replica(stream)
+        part = Part(self._context, grant, layout, baseline, replica.reader)
         slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None
         if slot is not None and (digests := await replica.metadata.digests_of(grant.parent)):
             with contextlib.suppress(StorageError), contextlib.ExitStack() as held:  # the slot has moved on
                 parent = Parent(held.enter_context(replica.slots.hold(slot)), digests)
-                part.slot = await asyncio.to_thread(SlotParent, parent, layout.layout)
+                part.recovery.slot = await asyncio.to_thread(SlotParent, parent, layout.layout)
                 part.resources = held.pop_all()
         return part
 
@@ -247,6 +253,8 @@ class TrainerNode:
         elif latest is not None:
             if baseline.pending.attempt and self._made_by(baseline.pending.attempt):
                 await finish(asyncio.to_thread(baseline.confirm, baseline.pending.attempt))
+            elif baseline.is_abandoned:  # the next job may run elsewhere, and read this share
+                await finish(asyncio.to_thread(baseline.rewind, baseline.committed.attempt))
             if stream in self._driver.swarm.downloader.planner.seeding:
                 await self._drop_old_slots(self._replica(stream))
 

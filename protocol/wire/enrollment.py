@@ -27,8 +27,8 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 
 from ..errors import MessageError, ProtocolError
-from ..ids import Counter, Digest, Key, digest
-from .manifest import Address, IssuerBytes
+from ..ids import Counter, Digest, Key, StreamName, digest
+from .manifest import Address, IssuerBytes, Site
 from .messages import ObjectKind
 from .serialization import pack, unpack, unpack_as
 
@@ -83,6 +83,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     secret: Key
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(min_length=1, max_length=8)]
     grant: SignedStatement = b""
+    publish: tuple[StreamName, Site] | None = None
+    """The stream that the issuer lets these nodes publish, and the issuer's site."""
 
 
 def encode_token(token: Token) -> str:

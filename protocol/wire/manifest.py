@@ -204,6 +204,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """What the engines on this node have found by themselves. Only issuers read it."""
     vouches: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_CHECKS)] = ()
     """The results on which every host may rely. It counts only in an issuer's record."""
+    scopes: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
+    """The first `controllers` are trainer nodes, which have the right only for these streams, one each."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

@@ -12,6 +12,7 @@ from aiohttp import web
 from ....protocol.errors import MessageError
 from ....protocol.ids import check_stream_name
 from ....storage.errors import NotACheckpointError
+from ...client import job
 from ...client.errors import (
     BadSourceError,
     InvalidRequestError,
@@ -101,8 +102,9 @@ class PublishEndpoint:
     async def _publish(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> PublishResult:
         directory = Path(call.body.directory)
         warnings = await asyncio.to_thread(lambda: nesting_warnings(directory) + optimizer_warnings(directory))
+        request = msgspec.structs.replace(call.body, job=call.body.job or call.request.headers.get(job.HEADER, ""))
         try:
-            result = await self._service.publish(call.stream, call.body, feed.progress)
+            result = await self._service.publish(call.stream, request, feed.progress)
         except NotACheckpointError as error:
             problem = as_local(error)
             assert isinstance(problem, BadSourceError)

@@ -242,10 +242,26 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
 @options.home
 @click.option("--ttl", "ttl_s", default="24h", type=options.POSITIVE_DURATION, help="How long the token is valid.")
 @click.option("--uses", default=1, type=click.IntRange(1, 100_000), help="How many nodes may join with it.")
+@click.option(
+    "--publish",
+    metavar="STREAM",
+    callback=lambda context, option, name: name if name is None else options.stream_argument(context, option, name),
+    shell_complete=completers.streams,
+    help="Let the nodes publish this stream until the token is withdrawn. The defaults become 90d and 10000 uses.",
+)
 @click.option("--list", "listing", is_flag=True, help="Show the invites instead of making one.")
 @click.option("--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite, by ID or token.")
 @options.json
-def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str | None, as_json: bool) -> None:
+def invite(
+    *,
+    home: Home,
+    ttl_s: float,
+    uses: int,
+    listing: bool,
+    withdraw: str | None,
+    as_json: bool,
+    publish: str | None = None,
+) -> None:
     """Print a token for new nodes to join with.
 
     Run this on an issuer: the head, or a node where 'patchswarm issuer' was run. A single-use token needs this
@@ -271,24 +287,43 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
     if listing:
         members, now_s = read_gossip(Identity.load(home), home).members, time.time()
         held = [i for i in invites.listing(home.invites) if not members.is_revoked(invite_key_id(bytes.fromhex(i.id)))]
+        rights = {i.id: {"publish": stream} for stream, i in invites.for_publishing(home.invites)}
         if as_json:
-            console.print_json(
-                {"invites": [{"id": i.id, "expires_s": i.expires_s, "uses_left": i.uses_left} for i in held]}
-            )
+            listed = [
+                {"id": i.id, "expires_s": i.expires_s, "uses_left": i.uses_left} | rights.get(i.id, {}) for i in held
+            ]
+            console.print_json({"invites": listed})
             return
         rows = [
             (i.id, format_duration(i.expires_s - now_s) if i.expires_s > now_s else "expired", str(i.uses_left))
             for i in held
         ]
-        console.print_columns(("INVITE", "EXPIRES IN", "USES LEFT"), rows)
+        titles = "INVITE", "EXPIRES IN", "USES LEFT"
+        if rights:
+            console.print_columns(
+                (*titles, "PUBLISHES"), [(*row, rights.get(row[0], {}).get("publish", "-")) for row in rows]
+            )
+        else:
+            console.print_columns(titles, rows)
         return
-    token = enrollment.invite(home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses)
+    if publish:  # a job joins on other nodes at each requeue
+        source, default = click.get_current_context().get_parameter_source, click.core.ParameterSource.DEFAULT
+        ttl_s = 90 * 86400.0 if source("ttl_s") is default else ttl_s
+        uses = 10_000 if source("uses") is default else uses
+    token = enrollment.invite(
+        home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses, publish=publish or ""
+    )
     if as_json:
         console.print_json({"token": token, "ttl_s": ttl_s, "uses": uses})
         return
     click.echo(token)
     if sys.stderr.isatty():
-        click.echo(f"on the new host, within {format_duration(ttl_s)}: patchswarm join TOKEN --site SITE", err=True)
+        line = (
+            "PATCHSWARM_JOIN_TOKEN=TOKEN patchswarm train -- COMMAND"
+            if publish
+            else "patchswarm join TOKEN --site SITE"
+        )
+        click.echo(f"on the new host, within {format_duration(ttl_s)}: {line}", err=True)
 
 
 def _withdraw(home: Home, text: str) -> str:

@@ -11,29 +11,23 @@ from typing import Final
 
 import structlog
 
-from ....protocol.errors import MessageError, ProtocolError
+from ....protocol.errors import MessageError
 from ....protocol.ids import check_stream_name
 from ....protocol.sharding.records import BATCH_BYTES
-from ....protocol.wire.layout import Role, decode_layout
+from ....protocol.wire.layout import decode_layout
 from ...api.auth import Right
-from ...api.problems import told_of
 from ...api.server import serving_unix
 from ...client.errors import (
     ForbiddenError,
-    InvalidRequestError,
-    LocalError,
-    PublishBusyError,
-    StorageFailedError,
-    VersionNotRisingError,
 )
 from ...client.schemas import PublishProgress
-from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
+from ...errors import ConfigError, InUseError
 from ...runtime.peer_credentials import peer_credentials
 from ...trainer.transport import messages
 from ..views import publish_result
 from .connection import Connection
 from .memory_source import MemorySource
-from .sharded_session import BATCHES_AT_ONCE, ShardedSessions
+from .sharded_session import BATCHES_AT_ONCE, ShardedSessions, failure_of
 from .shared_memory import SpareMemory
 
 _log: Final = structlog.get_logger(__name__)
@@ -115,39 +109,37 @@ class TensorServer:
                 return
             check_stream_name(hello.stream)
             connection.timeout_s = hello.timeout_s
+            if head := self._sessions.remote_head(hello.stream):
+                await head.enter(hello.stream, hello.job)
             connection.send(self._welcome(hello.stream))
             while True:
-                await self._dispatch(connection, hello.stream)
+                await self._dispatch(connection, hello.stream, hello.job)
         except Exception as error:  # the trainer raises it, and a bug is also logged
-            connection.send(messages.Failed(_as_local(error).problem))
+            connection.send(failure_of(error))
 
-    async def _dispatch(self, connection: Connection, stream: str) -> None:
+    async def _dispatch(self, connection: Connection, stream: str, job: str) -> None:
         match request := await connection.receive(messages.Message):
             case messages.Describe():
-                connection.send(await self._describe(stream))
+                connection.send(await self._sessions.describe(stream))
             case messages.Publish():
                 await self._publish(connection, stream, request)
             case messages.Begin():
-                await self._sessions.lead(connection, stream, request)
+                await self._sessions.lead(connection, stream, request, job)
             case messages.Join():
                 await self._sessions.supply(connection, request)
             case messages.Await():
                 connection.send(messages.Done(await self._sessions.outcome(request)))
+            case messages.HandOff() if head := self._sessions.remote_head(stream):
+                connection.send(await head.hand_off())
             case _:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
     def _welcome(self, stream: str) -> messages.Welcome:
         latest = self._driver.swarm.gossip.head(stream)
         layout, parts = (latest.parts[0].layout, len(latest.parts)) if latest else (b"", 0)
-        return messages.Welcome(self._driver.node, self._publisher.is_head_of(stream), layout, parts)
-
-    async def _describe(self, stream: str) -> messages.Described:
-        replica, latest = self._sessions.replicas.get(stream), self._driver.swarm.gossip.head_digest(stream)
-        layout = await replica.metadata.layout_of(latest) if replica and latest else None
-        if layout is None:
-            return messages.Described(None)
-        tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)
-        return messages.Described({each.name: (each.dtype, each.shape) for each in tensors})
+        by_token = self._sessions.remote_head(stream) is not None
+        is_head = by_token or self._publisher.is_head_of(stream)
+        return messages.Welcome(self._driver.node, is_head, layout, parts, by_token)
 
     async def _publish(self, connection: Connection, stream: str, request: messages.Publish) -> None:
         def progress(done: int, total: int) -> None:
@@ -170,19 +162,3 @@ class TensorServer:
 
 def _user(writer: asyncio.StreamWriter) -> int:
     return peer_credentials(writer.get_extra_info("socket"))[1]
-
-
-def _as_local(error: Exception) -> LocalError:
-    match error:
-        case ExceptionGroup():
-            return _as_local(error.exceptions[0])
-        case NotRisingError():
-            return VersionNotRisingError(str(error), remedy="", newest=error.newest)
-        case ConflictError():
-            return PublishBusyError(str(error), remedy="")
-        case ProtocolError():
-            return InvalidRequestError(str(error), remedy="")
-        case OSError():
-            return StorageFailedError(str(error))
-        case _:
-            return told_of(error, "publishing from shared memory", "publish failed")

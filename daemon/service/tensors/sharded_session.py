@@ -5,33 +5,51 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
 
 from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.errors import MessageError, ProtocolError
 from ....protocol.sharding.records import Grant
+from ....protocol.wire.layout import Role
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
-from ...client.errors import UnavailableError, UnknownVersionError
+from ....storage.shares.batches import PlacedBatch
+from ...api.problems import told_of
+from ...client.errors import (
+    InvalidRequestError,
+    LocalError,
+    NotPublisherError,
+    PublishBusyError,
+    StorageFailedError,
+    UnavailableError,
+    UnknownVersionError,
+    VersionNotRisingError,
+)
 from ...client.schemas import PublishResult
 from ...config.schema import Config, Stream
+from ...errors import ConflictError, NotRisingError
 from ...publish.context import PublishContext
 from ...publish.publisher import Publisher
 from ...replica.replica import Replica
 from ...sharded.assembly import Assembled, Assembly
-from ...sharded.part import THREADS_PER_RANK
+from ...sharded.part import THREADS_PER_RANK, Part
 from ...sharded.run_queue import RunQueue
 from ...sharded.trainer_node import TrainerNode
 from ...trainer.transport import messages
 from .connection import Connection
+from .head_link import NO_CHUNKS, until
+from .remote_head import RemoteAssembly, RemoteHead
 
 _SETTLE_S: Final = 10.0
 """The longest wait for a daemon that has just started to connect, and for the head's own replica."""
 
-_POLL_S: Final = 0.02
+_PATIENCE_SHARE: Final = 1 / 12
+"""A rank is kept waiting for a recovery for this share of the connection's timeout, which is a quarter of its own."""
 
 BATCHES_AT_ONCE: Final = 16
 """A rank hands over up to this many buffers with one message, because each message costs it time in Python."""
@@ -49,42 +67,87 @@ class ShardedSessions:
     node_key: Ed25519PrivateKey
     published: Callable[[str, tuple[int, int], float], None] = lambda *_: None
     """Takes the stream, the (epoch, version) and the duration of each publish."""
+    head: RemoteHead | None = None
+    """Set on a node with a publish token."""
+    _jobs: dict[str, tuple[tuple[int, int], int]] = field(default_factory=dict, init=False)
+    """By stream, the (epoch, version) of the last publish here, and its job's number."""
 
-    async def lead(self, connection: Connection, stream: str, begin: messages.Begin) -> None:
+    def remote_head(self, stream: str) -> RemoteHead | None:
+        """Return the head through which this node publishes, unless it signs the stream itself."""
+        return None if self.publisher.is_head_of(stream) else self.head
+
+    async def describe(self, stream: str) -> messages.Described:
+        """Return the latest version's tensors."""
+        replica, latest = self.replicas.get(stream), self.context.driver.swarm.gossip.head_digest(stream)
+        layout = await replica.metadata.layout_of(latest) if replica and latest else None
+        if layout is None:
+            head = self.remote_head(stream)
+            return await head.describe() if head else messages.Described(None)
+        tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)
+        return messages.Described({each.name: (each.dtype, each.shape) for each in tensors})
+
+    async def lead(self, connection: Connection, stream: str, begin: messages.Begin, job: str = "") -> None:
         """Serve the rank that authorises and commits the publish, and supplies batches like any other."""
-        began, swarm = time.perf_counter(), self.context.driver.swarm
-        async with self.publisher.reserve(stream) as reserved, contextlib.AsyncExitStack() as stack:
-            layout = await self.trainer.layout(stream, begin.layout)
-            await _until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
-            assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
-            stack.push_async_callback(assembly.close)
-            records = [data for kind, data in swarm.gossip.words_for(stream, set()) if kind is ObjectKind.STREAM]
-            due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
-            connection.send(messages.Granted(assembly.signed_grant, records, due))
+
+        async def parts(assembly: Assembly | RemoteAssembly, granted: messages.Granted) -> messages.Commit:
+            connection.send(granted)
             await self.supply(connection, await connection.receive(messages.Join), assembly)
-            commit = await connection.receive(messages.Commit)
+            return await connection.receive(messages.Commit)
+
+        if head := self.remote_head(stream):
+            async with head.assembling(job, begin) as remote:
+                done = await remote.link.call(await parts(remote, remote.granted), messages.Done)
+            await head.heard_of(bytes.fromhex(done.result.manifest))
+            connection.send(done)
+            return
+        began = time.perf_counter()
+        async with self.assembling(stream, begin) as (assembly, granted):
+            commit = await parts(assembly, granted)
             committing = time.perf_counter()
             made = await assembly.commit(commit.parts)
         if len(begin.nodes) == 1:  # as after any publish on one node, its readers find the version at once
             replica = self.replicas[stream]
-            await _until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
-        ended = time.perf_counter()
-        self.published(stream, (made.manifest.epoch, made.manifest.version), ended - began)
-        seconds = {"join": assembly.join_s, "commit": ended - committing, "total": ended - began}
-        connection.send(messages.Done(_result(made, seconds)))
+            await until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
+        connection.send(self.done(assembly, made, began, committing))
 
-    async def supply(self, connection: Connection, join: messages.Join, assembly: Assembly | None = None) -> None:
+    @contextlib.asynccontextmanager
+    async def assembling(self, stream: str, begin: messages.Begin) -> AsyncIterator[tuple[Assembly, messages.Granted]]:
+        """On the head, authorise a publish for as long as the context lasts."""
+        swarm = self.context.driver.swarm
+        async with self.publisher.reserve(stream, begin.version) as reserved, contextlib.AsyncExitStack() as stack:
+            layout = await self.trainer.layout(stream, begin.layout)
+            await until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
+            assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
+            stack.push_async_callback(assembly.close)
+            records = [data for kind, data in swarm.gossip.words_for(stream, set()) if kind is ObjectKind.STREAM]
+            due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
+            yield assembly, messages.Granted(assembly.signed_grant, records, due)
+
+    def done(self, assembly: Assembly, made: Assembled, began: float, committing: float) -> messages.Done:
+        """Record a committed publish, and return the leader's answer. The times are of `time.perf_counter`."""
+        ended = time.perf_counter()
+        self.published(made.manifest.stream, (made.manifest.epoch, made.manifest.version), ended - began)
+        seconds = {"join": assembly.join_s, "commit": ended - committing, "total": ended - began}
+        return messages.Done(_result(made, seconds))
+
+    async def supply(
+        self, connection: Connection, join: messages.Join, assembly: Assembly | RemoteAssembly | None = None
+    ) -> None:
         """Encode a rank's batches, and seal the node's part if this rank asks for it. The leader has the `assembly`."""
+        self._check_job(join.granted)
         async with self.trainer.join(join.granted.grant, join.granted.records, join.layout) as part:
             batches, known_bytes = await part.expect(join.batches)
             lost_chunks = self.trainer.lost_chunks(part.grant.stream)
             at_once = max(min(BATCHES_AT_ONCE, len(connection.buffers) // 2, len(batches) // (2 * THREADS_PER_RANK)), 1)
             with part.queue.connected(batches, connection.memory.whole, connection.fileno()) as rank:
                 direct = rank if connection.share(part.queue.inlet) else None
+                needs = part.needs_recovery if join.can_recover else None
                 connection.send(
-                    messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted(), direct)
+                    messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted(), direct, needs)
                 )
-                start = await connection.receive(messages.Start)
+                start = await _recover_until_start(connection, part, batches)
+                if join.granted.job and start.numberings:
+                    start = replace(start, numberings=[NO_CHUNKS, *start.numberings])
                 await part.start(start.mode, start.numberings)
                 if assembly is not None and start.numberings:
                     await assembly.announce(start.mode, start.numberings)
@@ -93,7 +156,17 @@ class ShardedSessions:
             connection.memory.is_worth_keeping = True
             connection.send(messages.Encoded(await part.chunk_counts()))
             seal = await connection.receive(messages.Seal)
-            connection.send(messages.Sealed(await part.seal(seal.firsts, self.node_key, streamed=seal.streamed)))
+            signed = await part.seal(seal.firsts, self.node_key, streamed=seal.streamed)
+            connection.send(messages.Sealed(signed, part.recovery.warning()))
+
+    def _check_job(self, granted: messages.Granted) -> None:
+        """Keep a late rank of a superseded job from replacing its successor's part, on a node that is in both."""
+        if granted.job:
+            grant = peek(granted.grant, Grant)
+            order, job = self._jobs.get(grant.stream, ((0, 0), 0))
+            if order == (grant.epoch, grant.version) and granted.job < job:
+                raise NotPublisherError("this job is superseded: a later one has begun to publish", remedy="stop it")
+            self._jobs[grant.stream] = (grant.epoch, grant.version), granted.job
 
     async def outcome(self, request: messages.Await) -> PublishResult:
         """Return the result of a publish whose answer was lost. Raises UnknownVersionError if it made no version."""
@@ -106,12 +179,32 @@ class ShardedSessions:
             return Assembled(manifest, patch, 0, 0) if patch and manifest else None
 
         if self.publisher.owns(grant.stream):
-            await _until(lambda: not self.publisher.is_publishing(grant.stream), request.timeout_s)
+            await until(lambda: not self.publisher.is_publishing(grant.stream), request.timeout_s)
         else:
-            await _until(find, request.timeout_s)
+            await until(find, request.timeout_s)
         if (made := find()) is None:
             raise UnknownVersionError(f"this publish made no version of {grant.stream}")
         return _result(made, {})
+
+
+async def _recover_until_start(connection: Connection, part: Part, batches: list[PlacedBatch]) -> messages.Start:
+    """Answer a rank while the nodes make what they lack of their shares."""
+    wait_s, shown = connection.timeout_s and connection.timeout_s * _PATIENCE_SHARE, 0
+    part.recovery.patience_s = wait_s or part.recovery.patience_s
+    while True:
+        match request := await connection.receive(messages.Message):
+            case messages.Start():
+                return request
+            case messages.Recover(stage, inputs):
+                output = b"" if stage is None else await part.recovery.run(stage, inputs, wait_s)
+                left = part.recovery.left()
+                connection.send(messages.Recovered(output, *left, part.known_bytes(batches), part.indexes_wanted()))
+            case messages.Filled(first, count) if count <= min(len(batches) - shown, len(connection.buffers) - first):
+                await part.show(zip(batches[shown : shown + count], connection.buffers[first:], strict=False))
+                shown += count
+                connection.send(messages.Freed(first))
+            case _:
+                raise MessageError(f"expected Start, not {type(request).__name__}")
 
 
 async def _encoded(connection: Connection, queue: RunQueue, rank: int) -> None:
@@ -136,11 +229,25 @@ async def _encoded(connection: Connection, queue: RunQueue, rank: int) -> None:
         relaying.cancel()
 
 
-async def _until(condition: Callable[[], object], timeout_s: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            while not condition():  # noqa: ASYNC110 - gossip has no event for these
-                await asyncio.sleep(_POLL_S)
+def failure_of(error: Exception) -> messages.Failed:
+    """Return the message that tells a trainer of an error. Call it while handling that, so that a bug is logged."""
+    return messages.Failed(_as_local(error).problem)
+
+
+def _as_local(error: Exception) -> LocalError:
+    match error:
+        case ExceptionGroup():
+            return _as_local(error.exceptions[0])
+        case NotRisingError():
+            return VersionNotRisingError(str(error), remedy="", newest=error.newest)
+        case ConflictError():
+            return PublishBusyError(str(error), remedy="")
+        case ProtocolError():
+            return InvalidRequestError(str(error), remedy="")
+        case OSError():
+            return StorageFailedError(str(error))
+        case _:
+            return told_of(error, "publishing from shared memory", "publish failed")
 
 
 def _result(made: Assembled, seconds: dict[str, float]) -> PublishResult:

@@ -16,6 +16,7 @@ import msgspec
 
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
+from ...client.job import as_trainer, job_name
 from .messages import (
     LENGTH_BYTES,
     REVISION,
@@ -47,7 +48,7 @@ class Channel:
 
     `timeout_s` bounds each wait for the daemon. Every method raises LocalError: the daemon's own, or
     ConnectionLostError. The constructor also raises NoChannelError. `mappings` keeps the last mapping, by its file's
-    identity, for the next channel: the daemon may offer the same memory again.
+    identity, for the next channel: the daemon may offer the same memory again. `job` is by default this process's.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class Channel:
         stream: str,
         timeout_s: float | None,
         mappings: dict[tuple[int, int], mmap.mmap] | None = None,
+        job: str | None = None,
     ) -> None:
         if api_socket is None:
             raise NoChannelError("shared memory needs the daemon's unix socket", remedy="use the daemon's Unix socket")
@@ -70,7 +72,9 @@ class Channel:
             self.memory = memory = self._connect(stack, {} if mappings is None else mappings)
             """All buffers, one after another."""
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
-            self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s), Welcome)
+            with as_trainer():
+                hello = Hello(stream, timeout_s and 3 * timeout_s, job_name() if job is None else job)
+            self.welcome = self.call(hello, Welcome)
             self._resources = stack.pop_all()
 
     def send(self, message: Message) -> None:

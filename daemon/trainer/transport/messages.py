@@ -5,9 +5,9 @@ that, each message is a 4-byte little-endian length and a MessagePack array. `Fa
 
     always         Hello -> Welcome
     one process    Publish -> (Read -> Filled | Progress)* -> Done
-    sharded        [Begin -> Granted]  Join -> Joined  Start  (Filled -> Freed)* -> Encoded
-                   [Seal -> Sealed]  [Commit -> Done]
-    other          Describe -> Described, or Await -> Done
+    sharded        [Begin -> Granted]  Join -> Joined  (Recover -> Recovered | Filled -> Freed)*
+                   Start  (Filled -> Freed)* -> Encoded  [Seal -> Sealed]  [Commit -> Done]
+    other          Describe -> Described, Await -> Done, or HandOff -> Stranded
 
 The first byte also brings a side socket. A process that writes to it before `Publish` gets one more socket per buffer,
 on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests.
@@ -24,7 +24,7 @@ from typing import Annotated, Final
 import msgspec
 
 from ....protocol.ids import Counter, Digest, Ordinal
-from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
+from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage
 from ....protocol.wire.manifest import Label
 from ...client.schemas import Problem, PublishProgress, PublishResult
 
@@ -49,6 +49,7 @@ class Hello(Message, frozen=True):
 
     stream: str
     timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None
+    job: str = ""
 
 
 class Welcome(Message, frozen=True):
@@ -56,8 +57,11 @@ class Welcome(Message, frozen=True):
 
     node: bytes
     is_head: bool
+    """Whether a publish can begin here."""
     layout: bytes
     parts: int
+    by_token: bool = False
+    """The node has a publish token, and passes the leader's calls on to the real head."""
 
 
 class Failed(Message, frozen=True):
@@ -87,6 +91,16 @@ class Await(Message, frozen=True):
 
     grant: bytes
     timeout_s: float
+
+
+class HandOff(Message, frozen=True):
+    """Asks whether a node with a publish token can stop."""
+
+
+class Stranded(Message, frozen=True):
+    """The first version that may be lost if it does."""
+
+    version: int | None
 
 
 class Publish(Message, frozen=True):
@@ -134,6 +148,7 @@ class Begin(Message, frozen=True):
     layout: bytes
     label: Label
     nodes: list[Digest]
+    version: Counter | None = None
 
 
 class Granted(Message, frozen=True):
@@ -142,6 +157,8 @@ class Granted(Message, frozen=True):
     grant: bytes
     records: list[bytes]
     snapshot_due: bool
+    job: int = 0
+    """The job's number, from a head that runs no rank. The grant then has that head before the ranks' nodes."""
 
 
 class Join(Message, frozen=True):
@@ -150,6 +167,8 @@ class Join(Message, frozen=True):
     granted: Granted
     layout: bytes
     batches: list[Batch]
+    can_recover: bool = False
+    """Whether the rank knows `Recover`."""
 
 
 class Joined(Message, frozen=True):
@@ -165,6 +184,28 @@ class Joined(Message, frozen=True):
     """The chunk indexes that the node's batches so far should get in an incremental patch, and in a snapshot."""
     rank: int | None = None
     """The rank's number for the node's queue, if that was sent."""
+    needs_recovery: bool | None = None
+    """Whether the node may lack a part of its share. None if the daemon or the rank does not know `Recover`."""
+
+
+class Recover(Message, frozen=True):
+    """Begins a stage on the node, or waits for it again. Without one, it only keeps the connection alive.
+
+    Between stages, a rank may send all its batches once, so that the node can use them as a copy of an earlier version.
+    """
+
+    stage: Stage | None
+    inputs: list[bytes] = []
+
+
+class Recovered(Message, frozen=True):
+    """The stage's output, or None if it is still running. The last two fields replace those of `Joined`."""
+
+    output: bytes | None
+    missing_bytes: int = 0
+    is_unverified: bool = False
+    known_bytes: int = 0
+    indexes: tuple[int, int] = (0, 0)
 
 
 class Start(Message, frozen=True):
@@ -191,6 +232,7 @@ class Sealed(Message, frozen=True):
     """The node's part is durable."""
 
     part: SignedPart
+    warning: str = ""
 
 
 class Commit(Message, frozen=True):
@@ -199,8 +241,22 @@ class Commit(Message, frozen=True):
     parts: list[SignedPart]
 
 
-Request = Hello | Describe | Await | Publish | Filled | Begin | Join | Start | Seal | Commit
-Answer = Welcome | Failed | Done | Described | Read | Progress | Freed | Granted | Joined | Encoded | Sealed
+Request = Hello | Describe | Await | HandOff | Publish | Filled | Begin | Join | Recover | Start | Seal | Commit
+Answer = (
+    Welcome
+    | Failed
+    | Done
+    | Described
+    | Stranded
+    | Read
+    | Progress
+    | Freed
+    | Granted
+    | Joined
+    | Recovered
+    | Encoded
+    | Sealed
+)
 
 
 def frame(message: Message) -> bytes:

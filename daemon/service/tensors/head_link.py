@@ -1,0 +1,110 @@
+"""Carry the calls of a trainer node to a head that runs no rank, over a TLS connection of their own.
+
+The frames and most messages are those of the tensor socket. Closing the connection abandons its publish.
+
+    always       Enter -> Entered
+    a publish    Begin -> Granted  [Start -> Announced]  Commit -> Done
+    other        Describe -> Described, or HandOff -> Stranded
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import msgspec
+
+from ....protocol.errors import MessageError
+from ....protocol.ids import StreamName
+from ....protocol.sharding.records import Numbering
+from ...client.errors import ConnectionLostError, LocalError
+from ...pki.tls import Streams
+from ...trainer.transport import messages
+
+M = TypeVar("M", bound=messages.Message)
+
+NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
+"""Stands for the head's part, of which the ranks do not know."""
+
+_POLL_S: Final = 0.02
+_KEEPALIVE: Final = {
+    socket.TCP_KEEPIDLE: 15,
+    socket.TCP_KEEPINTVL: 15,
+    socket.TCP_USER_TIMEOUT: 120_000,
+}
+"""A publish may be silent for hours, so only TCP can tell that the other machine is gone."""
+
+
+class Enter(messages.Message, frozen=True):
+    """Names the stream, and the job, which gets its number now. The name may be empty."""
+
+    stream: StreamName
+    job: str
+
+
+class Entered(messages.Message, frozen=True):
+    """The latest version's manifest digest, and the root of the layout that an empty one in `Begin` stands for."""
+
+    latest: bytes
+    layout: bytes
+
+
+class Announced(messages.Message, frozen=True):
+    """The head has announced the patch."""
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(Enter | Entered | Announced | messages.Request | messages.Answer)
+
+
+class HeadLink:
+    """One end of a connection."""
+
+    def __init__(self, streams: Streams) -> None:
+        self._reader, self._writer = streams
+        if (connection := self._writer.get_extra_info("socket")) is not None:
+            with contextlib.suppress(OSError):  # it has closed, which `receive` reports
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                for option, value in _KEEPALIVE.items():
+                    connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+    def send(self, message: messages.Message) -> None:
+        """Send a message, unless the other end has gone."""
+        if not self._writer.is_closing():
+            self._writer.write(messages.frame(message))
+
+    async def receive(self, kind: type[M], limit_bytes: int = messages.MAX_MESSAGE_BYTES) -> M:
+        """Return the next message. Raises the other end's LocalError, ConnectionLostError or MessageError."""
+        try:
+            size = int.from_bytes(await self._reader.readexactly(messages.LENGTH_BYTES), "little")
+            if size > limit_bytes:
+                raise MessageError(f"a message has {size} bytes, but the limit is {limit_bytes}")
+            message = _DECODER.decode(await self._reader.readexactly(size))
+        except (OSError, EOFError):
+            raise ConnectionLostError("the connection between the trainer node and the head broke") from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise MessageError(f"invalid message: {error}") from None
+        if isinstance(message, messages.Failed):
+            raise LocalError.of(message.problem)
+        if not isinstance(message, kind):
+            raise MessageError(f"expected {kind.__name__}, not {type(message).__name__}")
+        return message
+
+    async def call(self, message: messages.Message, kind: type[M]) -> M:
+        """Send a message and return its answer."""
+        self.send(message)
+        return await self.receive(kind)
+
+    def close(self) -> None:
+        """Close the connection after the last message."""
+        self._writer.close()
+
+
+async def until(condition: Callable[[], object], timeout_s: float) -> None:
+    """Wait until a condition holds, or the time is over."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not condition():  # noqa: ASYNC110 - gossip has no event for these
+                await asyncio.sleep(_POLL_S)

@@ -1,0 +1,130 @@
+"""On a node with a publish token, ask the head to authorise and sign what the ranks here publish."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from ....protocol.ids import digest, short
+from ....protocol.sharding.records import Mode, Numbering
+from ...client.errors import ConnectionLostError, LocalError, NotPublisherError, PublishBusyError, UnavailableError
+from ...client.job import PROCESS
+from ...net.driver import SwarmDriver
+from ...pki import tls
+from ...pki.publish_right import PublishRight
+from ...sharded.hand_off import stranded_version
+from ...trainer.transport import messages
+from .head_link import Announced, Enter, Entered, HeadLink, until
+
+_GOSSIP_S: Final = 10.0
+"""The longest wait for gossip to bring the head's address, or a version that the head has named."""
+_ANSWER_S: Final = 30.0
+
+
+@dataclass(frozen=True)
+class RemoteAssembly:
+    """A publish that the head has authorised."""
+
+    link: HeadLink
+    granted: messages.Granted
+
+    async def announce(self, mode: Mode, numberings: Sequence[Numbering]) -> None:
+        """Have the head announce a streamed patch."""
+        await self.link.call(messages.Start(mode, list(numberings)), Announced)
+
+
+class RemoteHead:
+    """The head of the stream in `right`. Its methods run on the event loop, and raise LocalError."""
+
+    def __init__(self, driver: SwarmDriver, right: PublishRight) -> None:
+        self.stream = right.stream
+        self._driver = driver
+        self._gossip = driver.swarm.gossip
+        self._right = right
+        self._entered: str | None = None
+        self._entering = asyncio.Lock()
+        self._publishing: set[str] = set()
+
+    async def enter(self, stream: str, job: str) -> None:
+        """Make a job known to the head, and learn the latest version. It is repeated only after the head was lost."""
+        if stream != self.stream:
+            raise NotPublisherError(
+                f"this node's token is for stream {self.stream}, not {stream}",
+                remedy=f"join with one from 'patchswarm invite --publish {stream}'",
+            )
+        name = "" if job.startswith(PROCESS) else job  # of a job's processes, only the one that leads gets a number
+        async with self._entering:
+            if self._entered != name:
+                async with self._connected(name) as (_, entered):
+                    await self.heard_of(entered.latest)
+                self._entered = name
+
+    async def heard_of(self, manifest: bytes) -> None:
+        """Wait a while for a version's manifest, so that this node's next answers know it."""
+        await until(lambda: not manifest or manifest in self._gossip.manifests, _GOSSIP_S)
+
+    async def describe(self) -> messages.Described:
+        """Return the latest version's tensors."""
+        async with self._connected("") as (link, _):
+            return await link.call(messages.Describe(), messages.Described)
+
+    async def hand_off(self) -> messages.Stranded:
+        """Say which version would be lost with this node. The head knows better, because it keeps the steps."""
+        with contextlib.suppress(LocalError):
+            async with self._connected("") as (link, _):
+                return await link.call(messages.HandOff(), messages.Stranded)
+        return messages.Stranded(stranded_version(self._driver.swarm, self.stream, self._driver.node))
+
+    @contextlib.asynccontextmanager
+    async def assembling(self, job: str, begin: messages.Begin) -> AsyncIterator[RemoteAssembly]:
+        """Hold the sole right to publish the next version."""
+        if (job := self._right.job or job) in self._publishing:
+            raise PublishBusyError(f"a publish to stream {self.stream} is in progress", remedy="wait for it to finish")
+        self._publishing.add(job)
+        try:
+            async with self._connected(job) as (link, entered):
+                if entered.layout == digest(begin.layout):  # it can be many megabytes
+                    begin = msgspec.structs.replace(begin, layout=b"")
+                yield RemoteAssembly(link, await link.call(begin, messages.Granted))
+        finally:
+            self._publishing.discard(job)
+
+    @contextlib.asynccontextmanager
+    async def _connected(self, job: str) -> AsyncIterator[tuple[HeadLink, Entered]]:
+        name = self._right.job or (f"{job}@{short(self._driver.node)}" if job.startswith(PROCESS) else job)
+        try:
+            with contextlib.closing(await self._dial()) as link:
+                try:
+                    async with asyncio.timeout(_ANSWER_S):
+                        entered = await link.call(Enter(self.stream, name), Entered)
+                except TimeoutError:
+                    raise UnavailableError(f"the head did not answer within {_ANSWER_S:g} s") from None
+                yield link, entered
+        except (UnavailableError, ConnectionLostError):
+            self._entered = None  # so that a trainer with `retry_s` waits for the head when it connects again
+            raise
+
+    async def _dial(self) -> HeadLink:
+        head, driver, why = self._right.head, self._driver, "its address is unknown"
+        await until(lambda: head in self._gossip.nodes, _GOSSIP_S)
+        advertised = self._gossip.nodes[head].addresses if head in self._gossip.nodes else ()
+        for address in dict.fromkeys((*advertised, *driver.swarm.settings.seeds[:1])):  # or where this node joined
+            try:
+                reader, writer = await driver.handshaker.dial_policy.dial(address, driver.publish_tls)
+            except (OSError, ValueError) as error:
+                why = f"{address}: {str(error) or 'no answer'}"
+                continue
+            session = writer.get_extra_info("ssl_object")
+            if session and isinstance(end := tls.classify(session), tls.PublishEnd) and digest(end.node_key) == head:
+                return HeadLink((reader, writer))
+            writer.transport.abort()
+            why = f"{address} is another node, or runs an earlier release"
+        raise UnavailableError(
+            f"the head, which signs each version of {self.stream}, cannot be reached ({why})",
+            remedy="start its daemon, or set retry_s",
+        )

@@ -1,0 +1,65 @@
+"""Number the jobs of a stream in the order in which the head first hears of them. No clock is involved.
+
+The number is a fencing token: a job that begins to publish supersedes all jobs with lower numbers, for good.
+A publish without a job's name belongs to the latest job that its node was in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ...protocol.ids import digest
+from ..config.home import write_private
+from ..errors import HomeError
+
+_REMEMBERED: Final = 10_000
+"""The most names, and the most nodes. Those of the earliest jobs are forgotten."""
+
+
+class JobOrder(msgspec.Struct, frozen=True):
+    """The numbers of one stream's jobs, by short hashes of their names and nodes."""
+
+    last: int = 0
+    publishing: int = 0
+    """The highest number that has begun to publish."""
+    names: dict[str, int] = {}
+    nodes: dict[str, int] = {}
+
+    @classmethod
+    def load(cls, path: Path) -> JobOrder:
+        """Read the order, which is empty at first. Raises HomeError."""
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=cls)
+        except FileNotFoundError:
+            return cls()
+        except (OSError, msgspec.DecodeError) as error:
+            raise HomeError(f"{path}: cannot read it: {error}; stop the superseded jobs, then delete it") from None
+
+    def save(self, path: Path) -> None:
+        """Write the order durably. Raises HomeError."""
+        write_private(path, msgspec.json.encode(self), inherit_owner=True)
+
+    def number(self, name: str, node: bytes) -> int:
+        """Return the number that a job on this node has, or would get."""
+        return (self.names.get(_key(name.encode())) if name else self.nodes.get(_key(node))) or self.last + 1
+
+    def with_job(self, name: str, number: int, nodes: Iterable[bytes], *, publishes: bool) -> JobOrder:
+        """Return the order after the head has heard of a job on these nodes."""
+        names = {_key(name.encode()): number} if name else {}
+        latest = {key: max(number, self.nodes.get(key, 0)) for key in map(_key, nodes)}
+        publishing = max(self.publishing, number) if publishes else self.publishing
+        return JobOrder(max(self.last, number), publishing, _merged(self.names, names), _merged(self.nodes, latest))
+
+
+def _key(name: bytes) -> str:
+    return digest(name)[:12].hex()
+
+
+def _merged(known: dict[str, int], new: dict[str, int]) -> dict[str, int]:
+    if new.items() <= known.items():
+        return known
+    return dict(sorted((known | new).items(), key=lambda item: item[1])[-_REMEMBERED:])
