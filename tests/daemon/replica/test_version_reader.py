@@ -1,0 +1,122 @@
+"""A node makes any retained version from the nearest copy, and a head without a copy rolls back by a step."""
+
+import asyncio
+import contextlib
+from itertools import islice
+from types import SimpleNamespace
+
+import pytest
+from daemon.single import member_of, until
+from support.socket_ranks import SIZE, Ranks, steps
+
+from patchswarm.daemon.net.range_transfer import BlockPart
+from patchswarm.protocol.scheduler import head_relay, plans
+from patchswarm.protocol.wire.messages import RangePiece
+from patchswarm.storage.errors import NoSpaceError
+
+DATA = dict(enumerate(islice(steps(), 4), 1))
+
+
+def newest(node):
+    found = "s" in node.node.replicas and node.node.replicas["s"].newest()
+    return found.version if found else 0
+
+
+def received(node, scope):
+    return node.driver.peers.stats.received_bytes[scope]
+
+
+@pytest.fixture
+async def fleet(head, root, monkeypatch):
+    """Two trainer nodes, of which one is the head, and a far host whose files stay at version 1."""
+    monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
+    monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
+    async with contextlib.AsyncExitStack() as nodes:
+        trainer = await nodes.enter_async_context(member_of(head, root, "trainer", site=head.config.node.site))
+        host = await nodes.enter_async_context(member_of(head, root, "host", site="far", rebuild="on_demand"))
+        await until(lambda: len(list(head.driver.swarm.connected())) == 2)
+
+        def publish(data):
+            with Ranks([head.config.local.socket, trainer.config.local.socket], data) as ranks:
+                return bytes.fromhex(ranks.commit().manifest)
+
+        names = {}
+        for version, data in DATA.items():
+            names[version] = await asyncio.to_thread(publish, data)
+            await until(lambda version=version: newest(host) == version)
+        await until(lambda: trainer.node._trainer.share_version("s") == names[4])
+        # The head relayed the snapshot. Without it, the shares and the host's slot are the only copies.
+        snapshot = head.driver.view.transition_to("s", names[1])
+        for node in head, trainer, host:
+            for name, _ in node.driver.swarm.downloader.inventory.patches[snapshot.attempt].chunks.values():
+                node.store.remove(name)
+            node.driver.rescan("s")
+        yield SimpleNamespace(head=head, trainer=trainer, host=host, names=names)
+
+
+async def read(node, manifest, **options):
+    got = {}
+    missing = await node.node.replicas["s"].reader.blocks(manifest, [0], got.__setitem__, **options)
+    return None if missing else bytes(got[0])
+
+
+async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
+    head, before = fleet.head, [received(node, "wan") for node in (fleet.head, fleet.host)]
+    for version, name in fleet.names.items():
+        assert [await read(node, name) for node in (head, fleet.trainer, fleet.host)] == [DATA[version]] * 3
+    assert [received(node, "wan") for node in (head, fleet.host)] == before
+
+    fleet.trainer.driver.peers.ranges.from_share = lambda *_: [(0, bytes(SIZE))]
+    assert await read(head, fleet.names[3], within_site=True) is None
+    assert await read(head, fleet.names[3]) == DATA[3]
+    assert received(head, "wan") - before[0] == SIZE
+    assert await head.driver.peers.blocks.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
+
+
+async def test_a_range_costs_only_its_own_bytes(fleet):
+    await fleet.trainer.stop()
+    reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
+    extents = [(0, 100, 1000), (0, SIZE - 3000, 2000)]
+    assert await reader.ranges(fleet.names[3], extents, lambda _, at, data: got.update({at: bytes(data)})) == []
+    assert got == {at: DATA[3][at : at + size] for _, at, size in extents}
+    assert received(fleet.head, "wan") - before == 2000, "the first range is in the head's own share"
+
+
+async def test_a_peer_that_sends_more_than_was_asked_is_disconnected(fleet):
+    head = fleet.head
+    fleet.host.driver.peers.ranges.serve = lambda peer, asked: peer.send(RangePiece(asked.request, 0, bytes(11)))
+    (holder,) = head.driver.swarm.blocks.holders(fleet.names[1])
+    await head.driver.peers.ranges.gather(part := BlockPart(fleet.names[1], 0, [(0, 10)]), [holder.number])
+    assert part.read(0, 10) is None
+    assert holder.number not in head.driver.peers.by_number
+
+
+@pytest.mark.parametrize("trainer", ["running", "gone"])
+async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypatch):
+    head, host, history = fleet.head, fleet.host, fleet.head.node.service.history
+    if trainer == "gone":
+        await fleet.trainer.stop()
+
+    def full_disk(_):
+        raise NoSpaceError("full")
+
+    stored = set(head.store.names())
+    with monkeypatch.context() as patched:
+        patched.setattr(head.store, "sync", full_disk)
+        with pytest.raises(NoSpaceError):
+            await history.rollback("s", 2, "")
+    assert set(head.store.names()) == stored
+
+    before = received(head, "wan")
+    result = await history.rollback("s", 2, "")
+    assert (result.version, result.label) == (5, "rollback to 2")
+    assert 0 < result.patch_bytes < SIZE / 40
+    assert received(head, "wan") - before == (SIZE if trainer == "gone" else 0)
+    assert not head.node.replicas["s"].slots.slots()
+    await until(lambda: newest(host) == 5)
+    assert [slot.version for slot in host.node.replicas["s"].slots.slots()] == [1], "the step is pending"
+    await host.node.service.lease("s", 5, 60)
+    assert ((await host.committed("s", 5)).path / "weights").read_bytes() == DATA[2]
+
+    async with host.node.service.history.export("s", 3) as checkout:  # backwards from the slot
+        assert (checkout.files / "weights").read_bytes() == DATA[3]
