@@ -100,6 +100,7 @@ NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py"
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py", "test_probes.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
+NEED_ENGINES += ["test_fleet_events.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 
