@@ -1,0 +1,73 @@
+"""A gateway loads files that are behind and catches up by deltas: real daemons, and the plugin's real workers."""
+
+import pytest
+
+pytest.importorskip("torch")
+
+# ruff: noqa: F811
+from daemon.gateway.test_on_demand import idle  # noqa: F401
+
+from daemon.gateway import host
+from patchswarm.daemon.gateway.update.loader import Loader
+
+REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
+
+
+def moves(fleet):
+    return [(each.version, each.method) for each in fleet.gateway.status.moves]
+
+
+async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_version(idle, monkeypatch):
+    await idle.miss(2, 3)
+    before, reload, plan, answers = idle.slot_files(), Loader.reload, Loader.plan_without_files, []
+
+    async def slow_reload(self, load, *, reset):
+        await reload(self, load, reset=reset)
+        await idle.publish(4)
+        assert await idle.member.node.service.wait(host.STREAM, 4, 60)
+
+    async def asking(self, *arguments, **options):
+        answers.append(((await idle.gateway.ask("/v1/completions", REQUEST)).status, idle.gateway.status.reasons))
+        return await plan(self, *arguments, **options)
+
+    monkeypatch.setattr(Loader, "reload", slow_reload)
+    monkeypatch.setattr(Loader, "plan_without_files", asking)
+    await idle.start()
+    await idle.serving(4)
+    assert moves(idle) == [(1, "full"), (4, "delta")]
+    assert answers == [(503, ["the engine is catching up with version 4"])]
+    assert (await idle.gateway.ask("/v1/completions", REQUEST)).json()["weight_version"] == "4"
+    assert idle.slot_files() == before
+
+
+@pytest.mark.parametrize(("config", "settings"), [({"rms_norm_eps": 0.2}, {}), (None, {"update": "full"})])
+async def test_the_files_are_rebuilt_first_if_deltas_cannot_follow_the_load(idle, config, settings):
+    await idle.publish(2, config)
+    assert await idle.member.node.service.wait(host.STREAM, 2, 60)
+    await idle.start(**settings)
+    await idle.serving(2)
+    assert moves(idle) == [(2, "full")]
+
+
+async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
+    await idle.miss(2)
+    monkeypatch.setattr(idle.vllm.workers[1], "_commit", lambda _command: 1 / 0)
+    await idle.start()
+    await idle.serving(2)
+    assert moves(idle) == [(1, "full"), (2, "full")]
+
+
+async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_version_before_it(idle, monkeypatch):
+    await idle.miss(2)
+    reload = Loader.reload
+
+    async def slow_reload(self, load, *, reset):
+        await reload(self, load, reset=reset)
+        await idle.publish(3, {"rms_norm_eps": 0.2})
+        assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+
+    monkeypatch.setattr(Loader, "reload", slow_reload)
+    await idle.start()
+    status = await idle.gateway.until(lambda status: status.last_error)
+    assert (moves(idle), status.ready) == ([(1, "full"), (2, "delta")], True)
+    idle.assert_holds(2)
