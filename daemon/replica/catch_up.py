@@ -9,11 +9,9 @@ Locking: only the event loop uses this.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Final
 
 from ...protocol.chain.snapshot_policy import size_of
@@ -23,11 +21,9 @@ from ...storage.slots.doubts import Order
 MAX_PENDING_STEPS: Final = 512
 """Half the gossip window, which counts version numbers, so that peers still know the slot's version."""
 
-SPAN_SHARE: Final = 0.005
-"""The patches of one delta have at most this share of the model's size. That bounds the memory of its readers."""
-MIN_SPAN_BYTES: Final = 128 << 10
-_MAX_SCALE: Final = 8
-"""A reader that does not gain ground gets up to this many times as much. Such a delta is about 15% of the model."""
+_BEHIND_SHARE: Final = 0.005
+_MIN_BEHIND_BYTES: Final = 128 << 10
+"""A reader is behind if several steps follow its delta, whose patches exceed this size and that share of the model."""
 _MAX_READERS: Final = 64
 
 PATIENCE_S: Final = 900.0
@@ -57,18 +53,6 @@ class CatchUp:
         self._readers: dict[Order, _Reader] = {}  # by the version that they hold
         self._behind_until_s = 0.0
         self._was_read = False
-        self._stops: dict[bytes, tuple[int, int]] = {}  # where a span ended -> its scale, and the length of its chain
-
-    def span(self, route: Sequence[Transition], model_bytes: int) -> Sequence[Transition]:
-        """Return the first patches of a chain, as many as one delta should cover."""
-        if not route:
-            return route
-        scale, before = self._stops.get(route[0].source, (1, math.inf))
-        scale = min(2 * scale, _MAX_SCALE) if len(route) >= before else scale
-        span = route[: _fitting(route, scale * model_bytes)]
-        if len(span) < len(route):
-            self._stops = dict(list(self._stops.items())[-_MAX_READERS:]) | {span[-1].target: (scale, len(route))}
-        return span
 
     def asked(
         self, start: Order, end: Order, rest: Sequence[Transition], model_bytes: int, read: Collection[Order]
@@ -81,7 +65,7 @@ class CatchUp:
             if held != start and (reader.end != start or reader.is_among(held, read))  # otherwise it has moved on
         ]
         self._readers = dict(others[-_MAX_READERS:]) | {start: _Reader(end, rest[-1].order if rest else end, until_s)}
-        if _fitting(rest, model_bytes) < len(rest):
+        if len(rest) > 1 and sum(map(size_of, rest)) > max(_BEHIND_SHARE * model_bytes, _MIN_BEHIND_BYTES):
             self._behind_until_s = until_s
 
     def needed(self, stored: Sequence[Transition], read: Collection[Order]) -> tuple[set[Order], list[Transition]]:
@@ -104,8 +88,3 @@ class CatchUp:
             self._behind_until_s = time.monotonic() + PATIENCE_S
         self._was_read = is_read
         return is_read or time.monotonic() < self._behind_until_s
-
-
-def _fitting(route: Sequence[Transition], model_bytes: int) -> int:
-    limit_bytes = max(SPAN_SHARE * model_bytes, MIN_SPAN_BYTES)
-    return max(1, sum(total <= limit_bytes for total in accumulate(map(size_of, route))))

@@ -29,8 +29,9 @@ from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from .building.builder import DECODED_PER_PATCH_BYTE
-from .building.relative_steps import step_problem
+from .building.relative_steps import RelativeSteps
 from .catch_up import MAX_PENDING_STEPS, CatchUp
+from .delta_limit import DeltaLimit
 from .failures import Failures
 from .schedule import FAILURE_RETRY_S, BuildSchedule, wait_briefly
 from .versions import HeldVersions
@@ -89,6 +90,7 @@ class OnDemand:
         self._versions = versions
         self._pending = versions.pending
         self._failures = failures
+        self._steps = RelativeSteps(store, 1)
         self._offered: Chain = ()
         self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
         self._demands: list[_Demand] = []
@@ -98,6 +100,7 @@ class OnDemand:
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
         self.catch_up = CatchUp()
+        self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
@@ -204,7 +207,7 @@ class OnDemand:
             return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
         parent = before[-1] if before else await self._await_patch_to(base)
         try:
-            return await asyncio.to_thread(step_problem, self._store, step, parent)
+            return await asyncio.to_thread(self._steps.problem, step, parent)
         except ProtocolError as error:  # a rebuild finds out whether the patch is at fault
             return f"the patch to version {step.version} cannot be read: {error}"
 

@@ -44,6 +44,7 @@ from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
 from ..replica.building.relative_steps import RelativeSteps
+from ..replica.catch_up import PATIENCE_S
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
 from ..runtime.threads import finish as to_the_end
@@ -128,7 +129,7 @@ class DeltaCache:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
         That is before the commit if the step can be staged. A relative delta is made while its step arrives, and
-        offered after the commit. Without `end`, it covers only a few steps.
+        offered after the commit. Without `end`, a delta covers only as many steps as `DeltaLimit` allows.
 
         Returns None after `timeout_s`. Raises as `open` does.
         """
@@ -139,7 +140,7 @@ class DeltaCache:
         while True:
             replica.schedule.in_use()
             events, newest = [replica.versions.changes()], self._newest(replica, staged=not relative)
-            if newest is not None and newest >= (start + 1 if end is None else end):
+            if newest is not None and (self._is_after(replica, newest, start) if end is None else newest >= end):
                 break
             if time.monotonic() >= deadline_s:
                 return None
@@ -147,11 +148,9 @@ class DeltaCache:
                 events.append(replica.deltas.arrival())
                 await self._stage_steps(replica, start, after_doubts, prepared)
             await _first_of(events, deadline_s - time.monotonic())
-        if relative and end is None:
-            _, last = self._chain(replica, start, newest)
-            span = replica.rebuilds.catch_up.span(last.route, self._manifests(replica, newest)[0][1].size)
-            end = span[-1].version if span else newest
-        made = await self._get(replica, start, newest if end is None else end, after_doubts, relative=relative)
+        if end is None:
+            end = await self._stop(replica, start, newest, relative=relative)
+        made = await self._get(replica, start, end, after_doubts, relative=relative)
         size_bytes, finish = os.fstat(made.descriptor).st_size, made.end
         os.close(made.descriptor)
         return NextDelta(
@@ -167,6 +166,30 @@ class DeltaCache:
             changed_files=await replica.metadata.changed_side_files(made.layout, made.start_manifest, finish.manifest),
             relative=relative,
         )
+
+    async def _stop(self, replica: Replica, start: int, newest: int, *, relative: bool) -> int:
+        """Return how far one delta leads on the way from `start` to `newest`."""
+        try:
+            route = () if newest == start + 1 else self._chain(replica, start, newest)[1].route
+        except (UnknownVersionError, LoadInFullError):
+            return newest  # an absolute delta needs no patches
+        span = await self._threads.do(replica.rebuilds.delta_limit.span, route) if route else ()
+        if len(span) == len(route) or self._manifests(replica, span[-1].version)[0][0] != span[-1].target:
+            return newest  # also if a later epoch has used the stop's number again
+        if relative or span[-1] in replica.pending.steps:
+            return span[-1].version
+        changes = replica.deltas.logged(start, span[-1].target)
+        if changes is None or needs_slot(changes.source.layout):
+            return newest  # nothing would give the delta after that stop
+        replica.slots.history.behind_until_s = time.monotonic() + PATIENCE_S
+        return span[-1].version
+
+    def _is_after(self, replica: Replica, version: int, start: int) -> bool:
+        """Whether a version is later than `start`. A new epoch may begin at a lower number."""
+        if version >= start:
+            return version > start
+        later, earlier = self._manifests(replica, version), self._manifests(replica, start)
+        return bool(later and earlier) and _epoch(later[0]) > _epoch(earlier[0])
 
     async def sums(self, replica: Replica, version: int | None) -> TensorSums:
         """Return a version's signed element sums. Raises UnknownVersionError, and LoadInFullError if it has none."""
@@ -261,7 +284,7 @@ class DeltaCache:
         """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred."""
         view, stream = self._driver.view, replica.stream
         ends = self._manifests(replica, end)
-        if end is not None and start > end:
+        if end is not None and start > end and not self._is_after(replica, end, start):
             raise UnknownVersionError(
                 f"a relative delta cannot lead back from version {start} to version {end}",
                 remedy="ask for a later version, or load this one in full",
@@ -370,6 +393,11 @@ class DeltaCache:
 
     def _keep(self, replica: Replica, key: tuple[str, bool], kept: _Kept) -> _Kept:
         self._kept[key] = kept
+        try:
+            replica.rebuilds.delta_limit.check(os.fstat(kept.file.fileno()).st_size)
+        except StorageError:
+            self._drop(key)
+            raise
         if kept.findings != _findings(replica):
             raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
         return kept

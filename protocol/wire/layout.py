@@ -99,7 +99,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True, dict=True, weakref=Tr
 
     def root(self) -> bytes:
         """BLAKE3 of the encoded layout, 32 bytes."""
-        return self.derived(_root)
+        return self.derived(_root_and_length)[0]
 
     def derived(self, compute: Callable[[Layout], T]) -> T:
         """Return `compute(self)`, cached for this layout's lifetime. Pass a module-level function or class."""
@@ -148,7 +148,7 @@ def intern_layout(layout: Layout) -> Layout:
     if (known := known_layout(layout.root())) is not None:
         return known
     check_layout(layout)
-    if len(layout.encode()) > MAX_LAYOUT_BYTES:
+    if layout.derived(_root_and_length)[1] > MAX_LAYOUT_BYTES:
         raise LayoutError(f"the names and shapes of its tensors take more than {MAX_LAYOUT_BYTES} bytes")
     return _in_memory.setdefault(layout.root(), layout)
 
@@ -161,15 +161,33 @@ def decode_layout(data: bytes) -> Layout:
         layout = unpack_as(data, Layout, limit=MAX_LAYOUT_BYTES)
     except MessageError as error:
         raise LayoutError(f"layout does not decode: {error}") from None
-    return intern_layout(Layout(tuple(File(file.path, tuple(map(_from_wire, file.regions))) for file in layout.files)))
+    return intern_layout(Layout(tuple(_shared(layout))))
+
+
+def _shared(wire: Layout) -> Iterator[File]:
+    """Yield a decoded layout's files, made of the objects of a similar layout in memory wherever those are equal.
+
+    A side file that grows gives each step of a long chain its own layout, and 150,000 regions take some 50 MB.
+    """
+    others = filter(None, (each() for each in reversed(_in_memory.valuerefs())))
+    similar = min(others, key=lambda each: abs(each.size - wire.size), default=Layout(()))
+    before = {file.path: file for file in similar.files}
+    same = {file.path for file in wire.files if before.get(file.path) == file}
+    regions = {region: region for file in similar.files if file.path not in same for region in file.regions}
+    for file in wire.files:
+        if before.get(file.path) == file:
+            yield before[file.path]
+        else:
+            yield File(file.path, tuple(regions.get(each, each) for each in map(_from_wire, file.regions)))
 
 
 def _encode(layout: Layout) -> bytes:
     return pack([[(file.path, list(map(_to_wire, file.regions))) for file in layout.files]])
 
 
-def _root(layout: Layout) -> bytes:
-    return digest(layout.encode())
+def _root_and_length(layout: Layout) -> tuple[bytes, int]:
+    data = _encode(layout)  # not kept, since few layouts are ever written
+    return digest(data), len(data)
 
 
 def _to_wire(region: Region) -> Region:
@@ -247,19 +265,17 @@ def match_regions(old: Layout, new: Layout) -> list[int]:
     if old == new:
         return list(range(sum(len(file.regions) for file in new.files)))
     table: dict[tuple[object, ...], int] = {}
-    for key, placed in _keys(old):
-        table.setdefault(key, placed.number)
-    return [table.get(key, -1) for key, _ in _keys(new)]
+    for number, key in enumerate(_keys(old)):
+        table.setdefault(key, number)
+    return [table.get(key, -1) for key in _keys(new)]
 
 
-def _keys(layout: Layout) -> Iterator[tuple[tuple[object, ...], Placed]]:
-    file, nth = -1, 0
-    for placed in layout.placed():
-        if placed.file != file:
-            file, nth = placed.file, 0
-        region = _to_wire(placed.region)
-        if region.role is Role.TENSOR:
-            yield (region.name, region.dtype, region.kind, region.size), placed
-        else:
-            yield (layout.files[file].path, nth, region.role, region.kind, region.size), placed
-            nth += 1
+def _keys(layout: Layout) -> Iterator[tuple[object, ...]]:
+    for file in layout.files:
+        nth = 0
+        for region in map(_to_wire, file.regions):
+            if region.role is Role.TENSOR:
+                yield region.name, region.dtype, region.kind, region.size
+            else:
+                yield file.path, nth, region.role, region.kind, region.size
+                nth += 1

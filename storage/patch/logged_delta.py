@@ -22,7 +22,7 @@ from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
 from .delta_file import TensorTable, delta_file
-from .tensor_delta import common_tensors
+from .tensor_delta import common_tensors, tensor_regions, tensors_of
 
 WORK_BYTES: Final = 1 << 30
 """The most bytes of tensors that one call of the kernel covers."""
@@ -35,18 +35,17 @@ _Ints = NDArray[np.int64]
 
 def needs_slot(layout: Layout) -> bool:
     """Whether a delta needs bytes that no log has: a packed nibble's neighbour, or a complex number's other half."""
-    return bool(layout.derived(_Tiles).partial.any())
+    return bool(tensors_of(layout).derived(_Tiles).partial.any())
 
 
 class _Tiles:
-    """A layout's tensors, cut into rows of (tensor, first byte, end byte)."""
+    """The result of `tensors_of`, cut into rows of (tensor, first byte, end byte)."""
 
     def __init__(self, layout: Layout, *, relative: bool = False) -> None:
         tensors = common_tensors(layout, layout)
         self.names = [tensor.name for tensor in tensors]
         self.table = TensorTable(tensors, relative=relative)
-        self.regions = np.array([tensor.old for tensor in tensors], np.int64)
-        self.kinds = np.array([region.kind for file in layout.files for region in file.regions], np.uint8)[self.regions]
+        self.kinds = np.array([region.kind for file in layout.files for region in file.regions], np.uint8)
         self.bits = np.array([BITS[kind] for kind in Kind])[self.kinds]
         self.partial = self.bits != 8 * self.table.widths[1]
         counts = -(-self.table.sizes // merge.TILE_BYTES)
@@ -70,16 +69,10 @@ class _Listing:
         self._logs = logs
         runs = np.concatenate([np.empty((0, 8), np.int64), *map(self._runs_of, logs)])
         runs = runs[runs[:, 0].argsort(kind="stable")]
-        bounds = np.searchsorted(runs[:, 0], np.arange(len(tiles.regions) + 1))
+        bounds = np.searchsorted(runs[:, 0], np.arange(len(tiles.names) + 1))
         self._runs = np.ascontiguousarray(runs[:, 1:])
         index_widths, widths = tiles.table.widths
         self._tensors = np.column_stack((widths, index_widths, bounds[:-1], bounds[1:], 0 * widths, 0 * widths))
-
-    def _regions(self, layout: Layout) -> _Ints:
-        """Return the number of each tensor's region in `layout`."""
-        if layout == self._start:
-            return self._tiles.regions
-        return np.array([tensor.new for tensor in common_tensors(self._start, layout)], np.int64)
 
     def _runs_of(self, log: ChangeLog) -> _Ints:
         """Return a log's runs in tensors, in order of offset. Each row begins with the tensor's number."""
@@ -91,7 +84,7 @@ class _Listing:
             described[number] = BITS[batch.kind], positions, address_of(batch.new), batch.new.size
 
         for_each(describe, range(len(log)), self._threads)
-        regions, rows = self._regions(log.layout), log.segments()
+        regions, rows = tensor_regions(self._start, log.layout), log.segments()
         numbers = np.full(max(regions.max(initial=0), rows[:, 0].max(initial=0)) + 1, -1)
         numbers[regions] = np.arange(len(regions))
         batches = described[rows[:, 3]]
@@ -158,7 +151,7 @@ class LoggedDelta(_Listing):
 
     def __init__(self, changes: Changes, old: MappedFiles | None, new: MappedFiles | None, threads: int = 1) -> None:
         layout = changes.source.layout
-        super().__init__(layout, layout.derived(_Tiles), changes.logs, threads)
+        super().__init__(layout, tensors_of(layout).derived(_Tiles), changes.logs, threads)
         self._owners: list[object] = []
         is_partial = self._tiles.partial
         if new is None and is_partial.any():
@@ -170,13 +163,15 @@ class LoggedDelta(_Listing):
         sizes = self._tiles.table.sizes
         if files is None:
             return np.zeros_like(sizes)
-        addresses, owner = files.addresses(np.column_stack((self._regions(files.layout), 0 * sizes, sizes)))
+        addresses, owner = files.addresses(
+            np.column_stack((tensor_regions(self._start, files.layout), 0 * sizes, sizes))
+        )
         self._owners.append(owner)
         return addresses
 
 
 class RelativeDelta(_Listing):
-    """The sum of the steps in `logs`, which `decode_steps` gave for `layout`.
+    """The sum of the steps in `logs`, which come from `decode_steps` and lead on from a version with `layout`.
 
     `sums` has the signed table of the first version and that of the last. Writing raises LoadInFullError if they differ
     for a tensor without steps, since no reader would check that one.
@@ -185,11 +180,12 @@ class RelativeDelta(_Listing):
     def __init__(
         self, layout: Layout, logs: Sequence[ChangeLog], sums: Sequence[NDArray[np.uint64]], threads: int = 1
     ) -> None:
-        tiles = layout.derived(_relative_tiles)
+        tiles = tensors_of(layout).derived(_relative_tiles)
         if (wrong := tiles.bits > 8 * tiles.table.widths[1]).any():
             raise LoadInFullError(f"tensor {tiles.names[wrong.argmax()]!r} is encoded in larger units than its dtype")
         super().__init__(layout, tiles, logs, threads)
-        self._sums = [table[tiles.regions] for table in sums]
+        ends = layout, logs[-1].layout if logs else layout
+        self._sums = [table[tensor_regions(layout, end)] for table, end in zip(sums, ends, strict=True)]
 
     def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
         merge.list_steps(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)

@@ -25,7 +25,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ...protocol.codec.encode.differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
 from ...protocol.codec.kernels.memory import address_of
-from ...protocol.wire.layout import Layout, Role
+from ...protocol.wire.layout import File, Layout, Role, intern_layout
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
@@ -58,6 +58,27 @@ def common_tensors(old: Layout, new: Layout) -> list[Tensor]:
     dtype or shape does, or when a name is not unique.
     """
     return list(old.derived(_own_tensors)) if old == new else _matched(old, new)
+
+
+def tensors_of(layout: Layout) -> Layout:
+    """Return a layout's tensors as one file, so that what is derived from them outlasts a change of anything else."""
+    return layout.derived(_tensors_and_regions)[0]
+
+
+def tensor_regions(old: Layout, new: Layout) -> NDArray[np.int64]:
+    """Return the region that each tensor of `old` has in `new`. Raises as `common_tensors` does."""
+    tensors, regions = new.derived(_tensors_and_regions)
+    if tensors is tensors_of(old):
+        tensors.derived(_own_tensors)  # raises if a name repeats
+        return regions
+    return regions[[tensor.new for tensor in _matched(tensors_of(old), tensors)]]
+
+
+def _tensors_and_regions(layout: Layout) -> tuple[Layout, NDArray[np.int64]]:
+    regions = [region for file in layout.files for region in file.regions]
+    is_tensor = [region.role is Role.TENSOR for region in regions]
+    tensors = File("tensors", tuple(itertools.compress(regions, is_tensor)))
+    return intern_layout(Layout((tensors,))), np.flatnonzero(is_tensor)
 
 
 def _own_tensors(layout: Layout) -> list[Tensor]:

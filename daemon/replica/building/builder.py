@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -22,6 +22,7 @@ from ....protocol.bitmap import bits_of
 from ....protocol.chain.snapshot_policy import size_of
 from ....protocol.errors import BaseMismatchError
 from ....protocol.ids import short
+from ....protocol.wire.layout import Layout
 from ....protocol.wire.manifest import Manifest, Opening, Route, Transition
 from ....storage.checkpoint.base import BaseSource
 from ....storage.chunk_store import ChunkStore
@@ -36,13 +37,15 @@ from ....storage.errors import (
 )
 from ....storage.files import Files
 from ....storage.parallel import for_each
+from ....storage.patch.renumbering import Lineage
 from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes, budget_bytes
+from ....storage.slots.disk.relayout import plan
 from ....storage.slots.manager import Slot, StreamSlots
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
-from .single_pass import SinglePass, window_bytes
+from .single_pass import Pass, SinglePass, window_bytes
 
 AT_A_TIME: Final = 4
 """Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""
@@ -56,6 +59,9 @@ _MAX_OPEN_LOGS: Final = 64
 
 DECODED_PER_PATCH_BYTE: Final = 5
 """A change takes about 1.6 bytes in a patch with one band, and up to 8 in a change log or an undo journal."""
+
+_MIN_DROPPED_BYTES: Final = 256 << 20
+"""A pass may keep this much of the headers and side files that it replaces, or as much as its logs may take."""
 
 _CACHED_SHARE: Final = 0.25
 """A model of up to this share of the memory is assumed to stay in the page cache between two passes."""
@@ -193,15 +199,14 @@ class VersionBuilder:
         hashing = self._hashes(self._slots.find(route[0].source)) or not all(patch.source for patch in route)
         hashing = hashing or any(self._slots.doubts.covering(patch.order) for patch in route)
         started = self.early.take(route[0])
-        if started is None:
-            started = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
-        writer, applied = started
-        if staged is not None and not applied and (staged.source.manifest, staged.target) == _ends(route[0]):
+        if started is not None:
+            writer = self._continue(route, *started, hashing=hashing)
+        elif staged is not None and (staged.source.manifest, staged.target) == _ends(route[0]):
             self.applying = route[0]
-            self._replay(staged.logs, writer)
-            self._apply(route[1:], writer, 0, hashing=hashing)
+            writer = self._slots.begin(staged.logs[0].layout, self._source(route[0].source, base))
+            self._continue(route[1:], self._replay(staged.logs, writer), 0, hashing=hashing)
         else:
-            self._apply(route, writer, applied, hashing=hashing)
+            writer = self._build(route, self._source(route[0].source, base), hashing=hashing)
         try:
             rebuilt()
             if proven := hashing or writer.scanned:
@@ -261,26 +266,49 @@ class VersionBuilder:
             return base
         raise StorageError(f"version {short(manifest)}, the base of the patch chain, is no longer on this host")
 
-    def _apply(
-        self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool = True
-    ) -> SlotWriter:
-        """Apply every chunk of a chain, except the chunks of its first patch in the bitmap `applied`."""
-        if not self._is_logged(route):
-            writer.recorder.discard()
+    def _build(self, route: Sequence[Transition], source: Slot | ByteSource | None, *, hashing: bool) -> SlotWriter:
+        """Begin a version, and apply a chain."""
+        passes = self._passes(route, source.layout if source else Layout(()), is_begun=False)
+        layout = read_layout(self._store, passes[0].patches[-1])
+        if source is None or len(passes[0].patches) == 1:
+            return self._apply(passes, self._slots.begin(layout, source), 0, hashing=hashing)
+        if not self._is_rewritten(route, source, layout):
+            return self._apply(passes, self._slots.begin(source.layout, source), 0, hashing=hashing)
+        with self._slots.hold(source) if isinstance(source, Slot) else nullcontext(source) as origin:
+            return self._apply(passes, self._slots.begin(layout, None), 0, origin, hashing=hashing)
+
+    def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:  # noqa: ARG002
+        """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes."""
+        return not plan(source.layout, layout, same_bytes=True).is_minor
+
+    def _continue(self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool) -> SlotWriter:
+        """Apply a chain to a version that was begun."""
         try:
-            for patches in self._passes(route, is_begun=bool(applied)):
-                if not applied:
-                    writer.advance(read_layout(self._store, patches[0]))
-                writer.hash_with(self._hash_for(patches[-1]))
-                is_hashed = hashing and patches[-1] is route[-1]
-                if len(patches) == 1:
-                    self._apply_patch(patches[0], writer, applied, hashing=is_hashed)
-                    writer.recorder.end_patch(patches[0])
+            passes = self._passes(route, writer.layout, is_begun=bool(applied))
+        except BaseException:
+            writer.abort()
+            raise
+        return self._apply(passes, writer, applied, hashing=hashing)
+
+    def _apply(
+        self, passes: list[Pass], writer: SlotWriter, applied: int, origin: ByteSource | None = None, *, hashing: bool
+    ) -> SlotWriter:
+        """Apply all chunks but those of the first patch in the bitmap `applied`. `SinglePass` explains `origin`."""
+        try:
+            if not self._is_logged([patch for each in passes for patch in each.patches]):
+                writer.recorder.discard()
+            for each in passes:
+                last, is_hashed = each.patches[-1], hashing and each is passes[-1]
+                writer.hash_with(self._hash_for(last))
+                if len(each.patches) > 1:
+                    single = SinglePass(writer, self._store, each, self.window_bytes, self._threads, origin)
+                    single.run(partial(setattr, self, "applying"), hashing=is_hashed)
                 else:
-                    folder = self._store.root.parent if writer.recorder.is_recording else None
-                    single = SinglePass(writer, self._store, patches, self.window_bytes, self._threads)
-                    single.run(partial(setattr, self, "applying"), folder, hashing=is_hashed)
-                applied = 0
+                    if not applied:
+                        writer.advance(read_layout(self._store, last))
+                    self._apply_patch(last, writer, applied, hashing=is_hashed)
+                    writer.recorder.end_patch(last)
+                applied, origin = 0, None
         except BaseException:
             writer.abort()
             raise
@@ -293,19 +321,21 @@ class VersionBuilder:
         fits = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) <= budget_bytes(read_layout(self._store, route[-1]))
         return fits and len(route) <= _MAX_OPEN_LOGS
 
-    def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
-        """Group a chain's patches by pass over the files, if those are read from a disk and exceed one window."""
-        if len(route) <= 1 or self._is_cached(route[-1]):  # planning the windows would only cost CPU time
-            return [[patch] for patch in route]
-        passes: list[list[Transition]] = []
+    def _passes(self, route: Sequence[Transition], start: Layout, *, is_begun: bool) -> list[Pass]:
+        """Group the patches of a chain from the layout `start` by pass over the files."""
+        layouts = [read_layout(self._store, patch) for patch in route]
         most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)
-        for patch in route:
-            last = passes[-1] if len(passes) > is_begun else []
-            is_same = bool(last) and [p.layout.root for p in patch.parts] == [p.layout.root for p in last[0].parts]
-            if is_same and len(last) < most and read_layout(self._store, patch).size > self.window_bytes:
-                last.append(patch)
+        if len(route) <= 1 or (layouts.count(layouts[0]) == len(route) and self._is_cached(route[-1])):
+            most = 1  # planning the windows would only cost CPU time
+        passes: list[Pass] = []
+        is_open = False
+        for patch, before, layout in zip(route, [start, *layouts], layouts, strict=False):
+            spare_bytes = max(budget_bytes(layout), _MIN_DROPPED_BYTES)
+            if is_open and len(passes[-1].patches) < most and passes[-1].lineage.add(layout, spare_bytes):
+                passes[-1].patches.append(patch)
             else:
-                passes.append([patch])
+                passes.append(Pass([patch], Lineage(before)))
+                is_open = most > 1 and len(passes) > is_begun and passes[-1].lineage.add(layout, spare_bytes)
         return passes
 
     def _is_cached(self, patch: Transition) -> bool:
@@ -352,7 +382,7 @@ class VersionBuilder:
             logs = changes.logs if changes and changes.source.manifest == behind.manifest else ()
             writer = self._slots.begin(logs[0].layout if logs else read_layout(self._store, route[0]), behind)
             writer.recorder.discard()
-            return self._replay(logs, writer) if logs else self._apply(route, writer, 0, hashing=False)
+            return self._replay(logs, writer) if logs else self._continue(route, writer, 0, hashing=False)
         except BaseMismatchError as error:
             _log.warning("standby slot is damaged", stream=behind.stream, version=behind.version, reason=str(error))
             with suppress(SlotGoneError):  # the abort may have dropped it

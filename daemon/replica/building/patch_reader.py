@@ -15,7 +15,8 @@ from ....protocol.wire.encryption import ChunkSealer, index_entries, open_blob, 
 from ....protocol.wire.layout import Layout, Role, decode_layout, known_layout
 from ....protocol.wire.manifest import BlobRef, Opening, Transition
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import ChunkCorruptError, ChunkMissingError
+from ....storage.errors import ChunkCorruptError, ChunkMissingError, LoadInFullError
+from ....storage.patch.tensor_delta import tensor_regions
 from ....storage.slots.partial_copy import first_blocks
 from ....storage.verify import DIGEST_BYTES
 from ...net.view import View
@@ -96,14 +97,26 @@ def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -
     return read
 
 
-def _side_files(layout: Layout) -> list[tuple[str, slice]]:
+def _side_files(layout: Layout) -> dict[str, slice]:
     """Return each file that is not a safetensors file, with its part of the digest table."""
     starts = [DIGEST_BYTES * number for number in first_blocks(layout)]
-    return [
-        (file.path, slice(*starts[number : number + 2]))
+    return {
+        file.path: slice(*starts[number : number + 2])
         for number, file in enumerate(layout.files)
         if not any(region.role is Role.HEADER for region in file.regions)
-    ]
+    }
+
+
+def _side_digests(first: Layout, store: ChunkStore, patch: Transition) -> dict[str, bytes] | None:
+    """Return the digests of those files in a patch's version, or None if it has other tensors than `first`."""
+    layout = read_layout(store, patch)
+    try:
+        tensor_regions(first, layout)
+    except LoadInFullError:
+        return None
+    files = layout.derived(_side_files)
+    digests = read_digests(store, patch) if files else b""
+    return {path: digests[own] for path, own in files.items()}
 
 
 class MetadataReader:
@@ -123,16 +136,12 @@ class MetadataReader:
         return await self._read(manifest, read_layout)
 
     async def changed_side_files(self, layout: Layout, before: bytes, after: bytes) -> list[str] | None:
-        """Return the files without tensors that differ between two versions, going by their signed digests.
+        """Return the files without tensors that differ between two versions, or that only one of them has.
 
-        `layout` is that of the first. Returns None if the second has another, or if a digest table is not stored.
+        `layout` is that of the first. Returns None if the second has other tensors, or if metadata is not stored.
         """
-        first, second = (self._view.manifest(each) for each in (before, after))
-        if first is None or second is None or [p.layout for p in first.parts] != [p.layout for p in second.parts]:
-            return None
-        files = layout.derived(_side_files)
-        old, new = (await self.digests_of(before), await self.digests_of(after)) if files else (b"", b"")
-        return None if old is None or new is None else [path for path, own in files if old[own] != new[own]]
+        old, new = [await self._read(each, partial(_side_digests, layout)) for each in (before, after)]
+        return None if old is None or new is None else sorted({path for path, _ in old.items() ^ new.items()})
 
     async def _read(self, manifest: bytes, read: Callable[[ChunkStore, Transition], T]) -> T | None:
         transition = self._view.transition_to(self._stream, manifest)

@@ -6,6 +6,7 @@ the signed element sums of both its versions, and its reader checks them.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -26,35 +27,13 @@ from ....storage.chunk_store import ChunkStore
 from ....storage.errors import LoadInFullError, NoSpaceError, StorageError
 from ....storage.patch.delta_file import storing
 from ....storage.patch.logged_delta import RelativeDelta
-from ....storage.patch.tensor_delta import common_tensors
+from ....storage.patch.tensor_delta import common_tensors, tensor_regions, tensors_of
 from ....storage.slots.change_log import MIN_BUDGET_BYTES, ChangeLog
 from ...client.schemas import TensorSums
 from .patch_reader import chunk_readers, read_layout, read_sums
 from .staging import Decoding, LogFullError, NotStagedError
 
 _log: Final = structlog.get_logger(__name__)
-
-
-def step_problem(store: ChunkStore, patch: Transition, parent_patch: Transition | None) -> str:
-    """Return why a complete patch gives no relative delta, or "". `parent_patch` is any that leads to its source.
-
-    Raises ChunkMissingError, ChunkCorruptError or SealError if the patch cannot be read.
-    """
-    if patch.kind is not Route.STEP:
-        return f"version {patch.version} did not arrive as a step"
-    if parent_patch is None:
-        return f"the patch to the version before {patch.version} is not stored"
-    try:
-        _check_layouts(parent_patch, [patch])
-        layout = read_layout(store, patch)
-        for each in patch, parent_patch:
-            _sums(store, each, layout)
-        with _explained(patch):
-            for read in chunk_readers(store, patch):
-                index_steps(read(), layout.derived(_regions))
-    except LoadInFullError as error:
-        return str(error)
-    return ""
 
 
 class RelativeSteps:
@@ -68,20 +47,22 @@ class RelativeSteps:
         self._threads = threads
         self._begun: Decoding | None = None
         self._refused = b""
-        self._layout: tuple[list[bytes], Layout] | None = None
+        self._layouts: deque[Layout] = deque(maxlen=2)
 
     def layout_of(self, of: Opening | Transition) -> Layout:
-        """Return a patch's layout. Equal ones are one object, so that the tables derived from it are made once."""
-        known = self._layout
-        if known is None or known[0] != _roots(of):
-            known = self._layout = _roots(of), read_layout(self._store, of)
-        return known[1]
+        """Return a patch's layout. The last ones stay in memory, with the tables that were derived from them."""
+        layout = read_layout(self._store, of)
+        if layout not in tuple(self._layouts):
+            self._layouts.append(layout)
+        return layout
 
     def sums(self, patch: Transition) -> TensorSums:
         """Return the signed sums of a patch's version. This may run during another call."""
         layout = self.layout_of(patch)
-        digits = _sums(self._store, patch, layout).astype(">u8").tobytes().hex(" ", 8).split()
-        tensors, kinds = common_tensors(layout, layout), layout.derived(_regions)[:, 0].tolist()
+        regions = tensor_regions(layout, layout)
+        digits = _sums(self._store, patch, layout)[regions].astype(">u8").tobytes().hex(" ", 8).split()
+        tensors = common_tensors(tensors_of(layout), tensors_of(layout))
+        kinds = layout.derived(_regions)[regions, 0].tolist()
         bits = ((tensor, BITS[kinds[tensor.old]]) for tensor in tensors)
         return TensorSums(
             stream=patch.stream,
@@ -91,6 +72,27 @@ class RelativeSteps:
             sums={tensor.name: digits[tensor.old] for tensor in tensors},
             element_bits={tensor.name: size for tensor, size in bits if size != 8 * tensor.width},
         )
+
+    def problem(self, patch: Transition, parent_patch: Transition | None) -> str:
+        """Return why a complete patch gives no relative delta, or "". `parent_patch` leads to its source.
+
+        Raises ChunkMissingError, ChunkCorruptError or SealError if the patch cannot be read.
+        """
+        if patch.kind is not Route.STEP:
+            return f"version {patch.version} did not arrive as a step"
+        if parent_patch is None:
+            return f"the patch to the version before {patch.version} is not stored"
+        try:
+            before, layout = self.layout_of(parent_patch), self.layout_of(patch)
+            _check_tensors(before, layout, patch)
+            _sums(self._store, patch, layout)
+            _sums(self._store, parent_patch, before)
+            with _explained(patch):
+                for read in chunk_readers(self._store, patch):
+                    index_steps(read(), layout.derived(_regions))
+        except LoadInFullError as error:
+            return str(error)
+        return ""
 
     def lacks(self, attempt: bytes, here: int) -> int:
         """Return the chunks in the bitmap `here` that are not decoded yet; none for a patch that failed to decode."""
@@ -120,21 +122,21 @@ class RelativeSteps:
         `check` is called between steps, and may raise to end the work. Raises LoadInFullError with the cause,
         NoSpaceError, and what reading a patch raises.
         """
-        _check_layouts(start, route)
         layout, logs = self.layout_of(start), list[ChangeLog]()
-        sums = [_sums(self._store, each, layout) for each in (start, route[-1] if route else start)]
+        sums = [_sums(self._store, each, self.layout_of(each)) for each in (start, route[-1] if route else start)]
 
-        def decode(contents: memoryview) -> Iterator[Batch]:
+        def decode(own: Layout, contents: memoryview) -> Iterator[Batch]:
             check()
-            return decode_steps(contents, layout.derived(_regions))
+            return decode_steps(contents, own.derived(_regions))
 
         with storing(folder):
             for patch in route:
                 used_bytes = sum(log.size_bytes for log in logs)
                 decoding = self._take(patch, folder, used_bytes)
+                _check_tensors(layout, decoding.log.layout, patch)
                 with _explained(patch):
                     try:
-                        logs.append(decoding.complete(patch, decode))
+                        logs.append(decoding.complete(patch, partial(decode, decoding.log.layout)))
                     except LogFullError:
                         if used_bytes + decoding.log.size_bytes > _budget_bytes(layout):
                             raise
@@ -168,14 +170,12 @@ def _budget_bytes(layout: Layout) -> int:
     return max(layout.size, MIN_BUDGET_BYTES)
 
 
-def _roots(of: Opening | Transition) -> list[bytes]:
-    return [part.layout.root for part in of.parts]
-
-
-def _check_layouts(start: Transition, route: Sequence[Transition]) -> None:
-    for patch in route:
-        if _roots(patch) != _roots(start):
-            raise LoadInFullError(f"version {patch.version} has a new layout: other files, tensors or tensor order")
+def _check_tensors(before: Layout, layout: Layout, patch: Transition) -> None:
+    try:
+        if layout != before:
+            tensor_regions(before, layout)
+    except LoadInFullError as error:
+        raise LoadInFullError(f"version {patch.version} has a new layout: {error}") from None
 
 
 def _sums(store: ChunkStore, patch: Transition, layout: Layout) -> NDArray[np.uint64]:
@@ -186,6 +186,6 @@ def _sums(store: ChunkStore, patch: Transition, layout: Layout) -> NDArray[np.ui
 
 
 def _regions(layout: Layout) -> NDArray[np.int64]:
-    regions = (region for file in layout.files for region in file.regions)
-    rows = [(each.kind if each.role is Role.TENSOR else NO_TENSOR, each.size) for each in regions]
-    return np.array(rows, np.int64).reshape(-1, 2)
+    regions = [region for file in layout.files for region in file.regions]
+    kinds = [each.kind if each.role is Role.TENSOR else NO_TENSOR for each in regions]
+    return np.array([kinds, [each.size for each in regions]], np.int64).T

@@ -1,38 +1,41 @@
-"""Apply several patches with one layout in a single pass over the files. The functions block.
+"""Apply several patches in a single pass over the files. The functions block.
 
 The files are cut into *windows* that fit the page cache. A window takes its records from every patch in turn, and is
 hashed before the next one is touched. A record belongs to the window of its last byte, or to a later one if an earlier
 patch has a record there that touches one of its blocks. Each block therefore gets its patches in order.
+
+The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
-from ....protocol.codec.decode.batches import Batch
+from ....protocol.codec.decode.batches import Batch, decode_chunk
 from ....protocol.codec.decode.chunk_index import END, FIRST, START, index_chunk
+from ....protocol.errors import BaseMismatchError
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.manifest import Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.files import Files
 from ....storage.parallel import for_each
+from ....storage.patch.renumbering import Dropped, Lineage, Renumbered
+from ....storage.patch.spans import Numbers, runs
 from ....storage.slots.change_log import ChangeRecorder, budget_bytes
+from ....storage.slots.disk.relayout import CopyPiece, copy_pieces, matching_pieces
 from ....storage.slots.partial_copy import first_blocks
 from ....storage.slots.writer import SlotWriter
+from ....storage.verify import ByteSource
 from .patch_reader import Chunk, chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
-
-Numbers = NDArray[np.int64]
 
 
 def window_bytes(threads: int) -> int:
@@ -54,61 +57,109 @@ class _Piece:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
+@dataclass(frozen=True, slots=True)
+class Pass:
+    """Consecutive patches. The lineage has the layout before them, and then that of each."""
+
+    patches: list[Transition]
+    lineage: Lineage
+
+
 class SinglePass:
-    """Applies `patches`, which all lead to the writer's layout, in windows of about `window_bytes`."""
+    """Applies a pass in windows of about `window_bytes`. Raises NoSpaceError.
+
+    The writer holds the version before the patches, unless `origin` does. Its files are then blank and have the last
+    layout, and each window is copied when it has its turn.
+    """
 
     def __init__(
-        self, writer: SlotWriter, store: ChunkStore, patches: Sequence[Transition], window_bytes: int, threads: int
+        self,
+        writer: SlotWriter,
+        store: ChunkStore,
+        chain: Pass,
+        window_bytes: int,
+        threads: int,
+        origin: ByteSource | None = None,
     ) -> None:
         self._writer = writer
         self._store = store
-        self._patches = patches
+        self._patches, self._layouts = chain.patches, chain.lineage.layouts[1:]
         self._threads = threads
+        self._origin = origin
+        dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
+        writer.advance(self._layouts[-1])
+        self._memories = [Renumbered(writer.mapped, ids, dropped) for ids in chain.lineage.ids[1:]]
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
-        # By block: the last window that writes to it, as far as the patches have been planned.
-        self._windows: Numbers = np.arange(self._firsts[-1], dtype=np.int64) // max(window_bytes // BLOCK_BYTES, 1)
+        # By block: the last window that writes to it, as far as the patches have been planned. Each dropped region
+        # counts as one more block, at its negative number.
+        windows = np.arange(self._firsts[-1], dtype=np.int64) // max(window_bytes // BLOCK_BYTES, 1)
+        self._windows: Numbers = np.pad(windows, (0, len(dropped)))
+        self._copies = self._plan_copies()
         self._pieces: dict[tuple[int, int], list[_Piece]] = defaultdict(list)  # by window and number of the patch
         self._recorders: list[ChangeRecorder] = []
         self._log_bytes_left = budget_bytes(writer.layout)
 
-    def run(self, applying: Callable[[Transition], None], log_folder: Path | None, *, hashing: bool) -> None:
+    def run(self, applying: Callable[[Transition], None], *, hashing: bool) -> None:
         """Apply the patches, and call `applying` whenever another one has its turn. Raises as `SlotWriter.apply` does.
 
-        With a `log_folder`, the writer's recorder gets a change log of each patch. Otherwise it is discarded.
+        The writer's recorder gets a change log of each patch, unless it has given up.
         """
         for number, patch in enumerate(self._patches):
             applying(patch)
             self._plan(number, patch)
-        self._recorders = [ChangeRecorder(log_folder) for _ in self._patches]
+        kept = self._writer.recorder
+        earlier = [log for log in kept.finish() if log.target]
+        self._recorders = [
+            ChangeRecorder(self._store.root.parent if kept.is_recording else None) for _ in self._patches
+        ]
         try:
-            for recorder in self._recorders:
-                recorder.begin_patch(self._writer.layout)
+            for recorder, layout, patch in zip(self._recorders, self._layouts, self._patches, strict=True):
+                recorder.begin_patch(layout)
+                recorder.end_patch(patch)
             for window in range(int(self._windows.max(initial=0)) + 1):
-                for number, patch in enumerate(self._patches):
-                    if pieces := self._pieces.pop((window, number), None):
-                        applying(patch)
-                        for_each(partial(self._apply, self._recorders[number]), pieces, self._threads)
+                self._finish_window(window, applying)
                 if hashing:
-                    self._writer.hash_finished(np.flatnonzero(self._windows == window))
+                    self._writer.hash_finished(np.flatnonzero(self._windows[: self._firsts[-1]] == window))
         finally:
             logs = [log for recorder in self._recorders for log in recorder.finish()]
         if len(logs) != len(self._patches):
-            self._writer.recorder.discard()
-            return
-        for log, patch in zip(logs, self._patches, strict=True):
-            self._writer.recorder.begin_patch(log.layout)
-            self._writer.recorder.adopt(log)
-            self._writer.recorder.end_patch(patch)
+            kept.discard()
+        for log in earlier + logs:
+            kept.begin_patch(log.layout)
+            kept.adopt(log)
 
-    def _apply(self, recorder: ChangeRecorder, piece: _Piece) -> None:
-        def log(batch: Batch) -> None:
-            # Threads may lose an update of this count, but `ChangeHistory` checks the exact sizes.
-            self._log_bytes_left -= sum(a.nbytes for a in (batch.new, batch.positions, batch.old) if a is not None)
-            if self._log_bytes_left < 0:
-                recorder.discard()
-            recorder.append(batch)
+    def _finish_window(self, window: int, applying: Callable[[Transition], None]) -> None:
+        if self._origin is not None:
+            copy_pieces(Files(), self._origin, self._copies[window], self._threads)
+        for number, patch in enumerate(self._patches):
+            if pieces := self._pieces.pop((window, number), None):
+                applying(patch)
+                for_each(partial(self._apply, number), pieces, self._threads)
 
-        self._writer.apply(piece.read(), log=log)
+    def _apply(self, number: int, piece: _Piece) -> None:
+        try:
+            for batch in decode_chunk(piece.read(), self._memories[number]):
+                self._writer.replay(self._memories[number].divide(batch), logged=True)
+                self._log(self._recorders[number], batch)
+        except BaseMismatchError:
+            self._writer.mismatched = True
+            raise
+
+    def _log(self, recorder: ChangeRecorder, batch: Batch) -> None:
+        # Threads may lose an update of this count, but `ChangeHistory` checks the exact sizes.
+        self._log_bytes_left -= sum(a.nbytes for a in (batch.new, batch.positions, batch.old) if a is not None)
+        if self._log_bytes_left < 0:
+            recorder.discard()
+        recorder.append(batch)
+
+    def _plan_copies(self) -> dict[int, list[CopyPiece]]:
+        """Assign each piece of the origin to the window of its first byte."""
+        copies, layout = defaultdict(list), self._writer.layout
+        paths = {number: self._writer.directory / file.path for number, file in enumerate(layout.files)}
+        firsts = {path: self._firsts[number] for number, path in paths.items()}
+        for piece in matching_pieces(self._origin.layout, layout, paths) if self._origin else ():
+            copies[int(self._windows[firsts[piece[0]] + piece[1] // BLOCK_BYTES])].append(piece)
+        return copies
 
     def _plan(self, number: int, patch: Transition) -> None:
         """Assign each record of a patch to a window. The records of one patch do not depend on each other."""
@@ -119,7 +170,7 @@ class SinglePass:
             if not len(index.records):
                 return
             owners = np.repeat(np.arange(len(index.records)), index.records[:, END] - index.records[:, FIRST])
-            segments, blocks = self._blocks_of(index.segments)
+            segments, blocks = self._blocks_of(self._memories[number].translate(index.segments))
             windows = np.zeros(len(index.records), np.int64)
             np.maximum.at(windows, owners[segments], self._windows[blocks])
             moved.append((blocks, windows[owners[segments]]))
@@ -136,8 +187,8 @@ class SinglePass:
 
     def _blocks_of(self, segments: Numbers) -> tuple[Numbers, Numbers]:
         """Return each pair of a segment and a block that it touches, as two arrays of numbers."""
-        files, offsets, sizes = self._writer.mapped.table.places(segments).T
-        first = offsets // BLOCK_BYTES
-        counts = np.where(sizes > 0, (offsets + sizes - 1) // BLOCK_BYTES - first + 1, 0)
-        rows = np.repeat(np.arange(len(segments)), counts)
-        return rows, (self._firsts[files] + first - (np.cumsum(counts) - counts))[rows] + np.arange(len(rows))
+        firsts, counts, own = segments[:, 0].copy(), np.ones(len(segments), np.int64), segments[:, 0] >= 0
+        files, offsets, sizes = self._writer.mapped.table.places(segments[own]).T
+        firsts[own] = self._firsts[files] + offsets // BLOCK_BYTES
+        counts[own] = np.where(sizes > 0, (offsets + sizes - 1) // BLOCK_BYTES - offsets // BLOCK_BYTES + 1, 0)
+        return np.repeat(np.arange(len(segments)), counts), runs(firsts, counts)

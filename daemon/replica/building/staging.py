@@ -11,16 +11,21 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, TypeVar
 
+import numpy as np
 import structlog
 
 from ....protocol.bitmap import bits_of
 from ....protocol.codec.decode.batches import Batch, decode_chunk
 from ....protocol.errors import BaseMismatchError, ProtocolError
+from ....protocol.wire.layout import match_regions
 from ....protocol.wire.manifest import Opening, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import StorageError
 from ....storage.parallel import for_each
 from ....storage.patch.logged_delta import needs_slot
+from ....storage.patch.renumbering import Renumbered
+from ....storage.patch.spans import Numbers
+from ....storage.patch.tensor_delta import tensor_regions
 from ....storage.slots.change_log import ChangeLog, Changes, budget_bytes
 from ....storage.slots.manager import Slot, StreamSlots
 from .patch_reader import Chunk, chunk_openers, chunk_readers, read_layout
@@ -89,6 +94,7 @@ class Staging:
         self._folder = folder
         self._threads = threads
         self._begun: Decoding | None = None
+        self._partners: Numbers | None = None  # in the slot, if the patch leads to another layout
         self._refused = b""
 
     def accepts(self, attempt: bytes) -> bool:
@@ -124,7 +130,8 @@ class Staging:
                 self.clear()
                 self._begun = Decoding(of.attempt, self._begin(of, source), self._store, self._threads)
             with self._slots.hold(source) as files:
-                return work(self._begun, lambda contents: decode_chunk(contents, files))
+                memory = files if self._partners is None else Renumbered(files, self._partners)
+                return work(self._begun, lambda contents: decode_chunk(contents, memory))
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
@@ -136,6 +143,9 @@ class Staging:
     def _begin(self, of: Opening | Transition, source: Slot) -> ChangeLog:
         if self._slots.doubts.covering((of.epoch, of.version)):
             raise NotStagedError("leads to a version in doubt")
-        if read_layout(self._store, of) != source.layout or needs_slot(source.layout):
-            raise NotStagedError("changes the layout, or has packed tensors")
-        return ChangeLog(source.layout, self._folder, budget_bytes(source.layout))
+        if needs_slot(source.layout):
+            raise NotStagedError("has packed tensors")
+        layout = read_layout(self._store, of)
+        tensor_regions(source.layout, layout)  # raises if there can be no delta
+        self._partners = None if layout == source.layout else np.array(match_regions(source.layout, layout), np.int64)
+        return ChangeLog(layout, self._folder, budget_bytes(layout))

@@ -24,7 +24,7 @@ from .state import FRESH_NAME
 _PIECE_BYTES: Final = 16 * BLOCK_BYTES
 _PAGE: Final = 4096
 
-_Piece = tuple[Path, int, int, int, int]
+CopyPiece = tuple[Path, int, int, int, int]
 """Target, offset in it, source file, offset in that, and size."""
 
 
@@ -185,12 +185,12 @@ def _allocate(files: Files, path: Path, size: int) -> None:
 
 def copy_regions(files: Files, source: ByteSource, new: Layout, targets: Mapping[int, Path], threads: int) -> None:
     """Fill files of layout `new` (number to path) with the regions of `source` that match theirs."""
-    _copy_all(files, source, _pieces(source.layout, new, targets), threads)
+    copy_pieces(files, source, matching_pieces(source.layout, new, targets), threads)
 
 
-def _copy_all(files: Files, source: ByteSource, pieces: Iterable[_Piece], threads: int) -> None:
+def copy_pieces(files: Files, source: ByteSource, pieces: Iterable[CopyPiece], threads: int) -> None:
     """Copy pieces to different targets at the same time, because the kernel serializes the writes to one file."""
-    by_target: defaultdict[Path, list[_Piece]] = defaultdict(list)
+    by_target: defaultdict[Path, list[CopyPiece]] = defaultdict(list)
     for piece in pieces:
         by_target[piece[0]].append(piece)
     queues = sorted(by_target.values(), key=len, reverse=True)
@@ -215,7 +215,7 @@ def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, 
             files.close(fd)
 
 
-def _pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[_Piece]:
+def matching_pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[CopyPiece]:
     """Yield the runs of regions that stay together, cut into pieces."""
     table = old.derived(RegionTable)
     match = match_regions(old, new)
@@ -275,7 +275,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         remove_file(files, directory / path)
     stray = Plan(None, good.layout, (), (), tuple(whole - numbers.keys()))
     _remove_empty_folders(files, directory, stray)
-    pieces: list[_Piece] = []
+    pieces: list[CopyPiece] = []
     for path in whole & numbers.keys():
         number = numbers[path]
         size = good.layout.files[number].size
@@ -289,10 +289,10 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         if files.stat(directory / path).st_size != good.layout.files[numbers[path]].size:
             raise SlotDamagedError(f"{directory / path} was truncated and cannot be restored")
         pieces += _cut(directory / path, numbers[path], _merged(spans))
-    _copy_all(files, good, pieces, threads)
+    copy_pieces(files, good, pieces, threads)
 
 
-def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[_Piece]:
+def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[CopyPiece]:
     for offset, size in spans:
         for at in range(offset, offset + size, _PIECE_BYTES):
             yield path, at, number, at, min(_PIECE_BYTES, offset + size - at)

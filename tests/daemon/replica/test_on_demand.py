@@ -290,7 +290,8 @@ async def test_a_reader_of_relative_deltas_ends_the_pause_that_spares_the_disk(r
         pair = Pair(head, host, root)
         await pair.step()
         assert pair.replica.schedule.pause_left_s() > 600
-        await pair.publish(shards=3)
+        del pair.tensors["embed.weight"]
+        await pair.publish()
         with pytest.raises(LoadInFullError, match="new layout"):
             await pair.service.next_delta(STREAM, 1, None, 60, relative=True)
 
@@ -391,4 +392,4 @@ async def test_a_host_that_rebuilds_at_each_step_makes_one_pass_if_its_slot_is_r
     monkeypatch.setattr(pair.replica.slots, "on_demand", False)
     monkeypatch.setattr(builder.Files, "memory_bytes", lambda _: 1 if is_large else 1 << 40)
     monkeypatch.setattr(builder.Files, "is_in_memory", lambda *_: on_tmpfs)
-    assert len(build._passes(pair.replica.pending.steps, is_begun=False)) == passes
+    assert len(build._passes(pair.replica.pending.steps, pair.replica.pending.base().layout, is_begun=False)) == passes

@@ -1,0 +1,142 @@
+"""Apply patches to files that have another layout than the patches lead to.
+
+A patch names regions by their numbers in its own layout. A side file that grows, a longer header or another split
+changes those numbers and the regions' places, but not the tensors' bytes.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.codec.decode.apply import Views
+from ...protocol.codec.decode.batches import Batch
+from ...protocol.dtypes import BITS
+from ...protocol.errors import CodecError
+from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
+from ..files import Files, named
+from ..memory_map import map_array
+from ..verify import ByteSource
+from .spans import Numbers
+
+
+class Lineage:
+    """Follows the regions of `start` through later layouts. A region keeps its ID for as long as it has a partner.
+
+    The IDs of the first regions are their numbers. A region is *dropped* if the last layout has none with its ID.
+    """
+
+    def __init__(self, start: Layout) -> None:
+        self.layouts = [start]
+        self.sizes = start.derived(RegionTable).size
+        """By ID."""
+        self.ids: list[Numbers] = [np.arange(len(self.sizes))]
+        """For each layout, by the region's number."""
+
+    def add(self, layout: Layout, max_dropped_bytes: int) -> bool:
+        """Go on to `layout`. Returns False instead if too much would be dropped, or two regions have one partner."""
+        ids = self.ids[-1]
+        if layout != self.layouts[-1]:
+            partners = np.array(match_regions(self.layouts[-1], layout), np.int64)
+            is_new = partners < 0
+            sizes = np.concatenate((self.sizes, RegionTable(layout).size[is_new]))
+            if sizes.sum() - layout.size > max_dropped_bytes or np.bincount(partners[~is_new]).max(initial=0) > 1:
+                return False
+            ids = np.append(ids, -1)[partners]
+            ids[is_new], self.sizes = np.arange(len(self.sizes), len(sizes)), sizes
+        self.layouts.append(layout)
+        self.ids.append(ids)
+        return True
+
+
+class Dropped:
+    """The regions that a lineage drops, in an unlinked file in `folder`. `start` has its first layout's bytes.
+
+    They are patched like the others, because one record and its checksum can cover regions of both sorts.
+    Raises NoSpaceError.
+    """
+
+    def __init__(self, lineage: Lineage, start: ByteSource, folder: Path) -> None:
+        self.places = np.full(len(lineage.sizes), -1)
+        """By ID: the region's number in the last layout, or the complement of its number here."""
+        self.places[lineage.ids[-1]] = np.arange(len(lineage.ids[-1]))
+        ids = np.flatnonzero(self.places < 0)
+        self.places[ids] = ~np.arange(len(ids))
+        self._sizes = lineage.sizes[ids]
+        self._starts = np.cumsum(self._sizes) - self._sizes
+        self._data: Bytes = np.empty(0, np.uint8)
+        if size_bytes := int(self._sizes.sum()):
+            with named(folder), tempfile.TemporaryFile(dir=folder) as file:
+                file.truncate(size_bytes)
+                Files().allocate(file.fileno(), size_bytes)
+                self._data = map_array(file.fileno(), size_bytes, writable=True)
+        table = lineage.layouts[0].derived(RegionTable)
+        for number, region in enumerate(ids[ids < len(table.size)].tolist()):
+            for at in range(0, table.size[region], BLOCK_BYTES):
+                size = min(BLOCK_BYTES, int(table.size[region]) - at)
+                self.resolve(number, at, size)[:] = start.read(*table.place(region, at, size), size)
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def resolve(self, number: int, offset: int, size: int) -> Bytes:
+        """Return a range of one region, for writing. Raises CodecError if it lies outside."""
+        if offset + size > self._sizes[number]:
+            raise CodecError(f"bytes {offset} to {offset + size} are outside a region of {self._sizes[number]} bytes")
+        return self._data[self._starts[number] + offset :][:size]
+
+
+class Renumbered:
+    """The decoder's `Memory` for a patch whose region `n` is region `numbers[n]` of `files`.
+
+    With `dropped`, the `numbers` are the IDs of its lineage. Without it, -1 stands for a region that has no old bytes.
+    """
+
+    def __init__(self, files: MappedFiles, numbers: Numbers, dropped: Dropped | None = None) -> None:
+        self._files = files
+        self._numbers = numbers
+        self._dropped = dropped
+
+    def translate(self, segments: Numbers) -> Numbers:
+        """Give (region, offset, size) rows the files' numbers, or negative ones. Raises CodecError."""
+        if (highest := segments[:, 0].max(initial=-1)) >= len(self._numbers):
+            raise CodecError(f"region {highest} is not in the layout of {len(self._numbers)} regions")
+        numbers = self._numbers[segments[:, 0]]
+        return np.column_stack((numbers if self._dropped is None else self._dropped.places[numbers], segments[:, 1:]))
+
+    def resolve(self, region: int, offset: int, size: int, /) -> Bytes:
+        """Return a view of one range."""
+        return self._resolve(*self.translate(np.array([(region, offset, size)]))[0].tolist())
+
+    def addresses(self, segments: Numbers, /) -> tuple[Numbers, object]:
+        """Return the address of each row, and an object that keeps this memory alive."""
+        own = self.translate(segments)
+        return (Views(self._resolve, writable=False) if (own[:, 0] < 0).any() else self._files).addresses(own)
+
+    def divide(self, batch: Batch) -> Batch:
+        """Write a batch's changes to the dropped regions, and return the others with the files' numbers."""
+        batch = replace(batch, segments=self.translate(batch.segments))
+        if not (is_dropped := batch.segments[:, 0] < 0).any():
+            return batch
+        _only(batch, is_dropped).write(Views(self._resolve))
+        return _only(batch, ~is_dropped)
+
+    def _resolve(self, number: int, offset: int, size: int) -> Bytes:
+        if number < 0 and self._dropped is not None:
+            return self._dropped.resolve(~number, offset, size)
+        return self._files.resolve(number, offset, size)
+
+
+def _only(batch: Batch, chosen: NDArray[np.bool_]) -> Batch:
+    """Return the changes of some segments."""
+    segments, counts = batch.segments[chosen], batch.segments[:, 2] * 8 // BITS[batch.kind]
+    if batch.positions is None or batch.old is None:
+        return replace(batch, segments=segments, new=batch.new[chosen.repeat(counts)])
+    owners = np.searchsorted(np.cumsum(counts), batch.positions, "right")
+    positions, own = (batch.positions - np.cumsum(counts * ~chosen)[owners]).astype(np.uint32), chosen[owners]
+    return replace(batch, segments=segments, positions=positions[own], old=batch.old[own], new=batch.new[own])
