@@ -9,9 +9,11 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Final, TypeVar
 
+import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.errors import MessageError
@@ -24,12 +26,16 @@ from ...storage.checkpoint.mapped_files import Bytes
 from ...storage.errors import StorageError
 from ...storage.shares.baseline import Baseline, State
 from ...storage.shares.batches import BatchLayout, PlacedBatch
-from ...storage.shares.encoder import ShareEncoder, SlotParent, chunk_bytes_for
+from ...storage.shares.encoder import ShareEncoder, chunk_bytes_for
 from ..errors import ConflictError
 from ..publish.context import PublishContext
+from ..replica.version_reader import VersionReader
 from ..runtime.threads import finish
+from .recovery import ShareRecovery
 from .run_queue import RunQueue
 from .streaming import ChunkStream, sealer_of
+
+_log: Final = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -53,16 +59,23 @@ def job_bytes_for(chosen_bytes: int, node_bytes: int, threads: int) -> int:
 class Part:
     """One publish on one node, shared by the node's ranks. Call its methods on the event loop.
 
-    Every rank calls `expect` and connects to `queue`. When all have, each calls `start` and `serve_queue`, waits for
-    its batches, and calls `chunk_counts`. Then one calls `seal`.
+    Every rank calls `expect` and connects to `queue`. When all have, they may run the stages of `recovery`. Each then
+    calls `start` and `serve_queue`, waits for its batches, and calls `chunk_counts`. Then one calls `seal`.
     """
 
-    def __init__(self, context: PublishContext, grant: Grant, layout: BatchLayout, baseline: Baseline) -> None:
+    def __init__(
+        self,
+        context: PublishContext,
+        grant: Grant,
+        layout: BatchLayout,
+        baseline: Baseline,
+        reader: VersionReader | None = None,
+    ) -> None:
         self.grant = grant
         self.key = secrets.token_bytes(32)
         """Encrypts the streamed chunks."""
         self.ranks = 0
-        self.slot: SlotParent | None = None
+        self.recovery = ShareRecovery(context, grant, layout, baseline, reader)
         self.resources = contextlib.ExitStack()
         """Released when the part is closed."""
         self.queue = RunQueue()
@@ -70,8 +83,8 @@ class Part:
         self._layout = layout
         self._baseline = baseline
         self._keys: set[str] = set()
-        self._batches: list[list[PlacedBatch]] = []  # by rank
-        self._size_bytes = self._known_bytes = 0
+        self._size_bytes = 0
+        self._known: dict[str, int] = {}  # each rank's `known_bytes`, by its first key
         self._stream: ChunkStream | None = None
         self._stream_stands = False
         self._encoder: ShareEncoder | None = None
@@ -87,12 +100,25 @@ class Part:
         self._keys.update(batch.key for batch in placed)
         if len(self._keys) != expected:
             raise MessageError("a batch was announced twice")
-        self._batches.append(placed)
-        known = (each for each in placed if self._baseline.has(each.key) or (self.slot and self.slot.has(each)))
-        known_bytes = sum(batch.size for batch in known)
+        self.recovery.ranks.append(placed)
         self._size_bytes += sum(batch.size for batch in placed)
-        self._known_bytes += known_bytes
-        return placed, known_bytes
+        return placed, self.known_bytes(placed)
+
+    def known_bytes(self, batches: Sequence[PlacedBatch]) -> int:
+        """Count again how many bytes of one rank's batches this node has in the parent version."""
+        count = sum(batch.size for batch in filter(self.recovery.has, batches))
+        self._known[batches[0].key if batches else ""] = count
+        return count
+
+    @property
+    def needs_recovery(self) -> bool:
+        """Whether a batch of the ranks so far is missing, or may have been damaged while the daemon was down."""
+        trusted_bytes = self._known_bytes if self._baseline.is_checked else 0
+        return bool(self.grant.parent) and trusted_bytes < self._size_bytes
+
+    async def show(self, buffers: Iterable[tuple[PlacedBatch, Bytes]]) -> None:
+        """Give `recovery` the new bytes of some batches."""
+        await finish(asyncio.gather(*(self._run(partial(self.recovery.note_weights, *each)) for each in buffers)))
 
     def indexes_wanted(self) -> tuple[int, int]:
         """Return how many chunk indexes to reserve for the batches so far: in an incremental patch, and in a snapshot.
@@ -112,11 +138,12 @@ class Part:
         grant, context = self.grant, self._context
 
         def prepare() -> ShareEncoder:
+            self.recovery.install()
             self._baseline.keep_only(self._keys)
             return ShareEncoder(
                 self._layout,
                 self._baseline,
-                self.slot,
+                self.recovery,
                 mode,
                 codec=replace(context.codec, bands=grant.bands or context.codec.bands),
                 chunks=grant.chunks,
@@ -169,6 +196,8 @@ class Part:
         if streamed and (stream is None or (len(stream.names), stream.first) != (counts[0], firsts[0])):
             raise MessageError("the part's chunks were not all streamed under these indexes")
         report = await self._run(lambda: self._report(encoder, firsts, stream if streamed else None))
+        if reason := self.recovery.warning():
+            _log.warning("a share was not recovered", stream=self.grant.stream, reason=reason)
         return sign(PartReceipt(self.grant.attempt, key.public_key().public_bytes_raw(), digest(report)), key), report
 
     async def close(self) -> None:
@@ -179,6 +208,7 @@ class Part:
 
     async def _close(self) -> None:
         self.queue.fail(self._replaced())
+        await self.recovery.close()
         await asyncio.to_thread(self._pool.shutdown)
         self.queue.close()
         if self._stream is not None:
@@ -187,6 +217,10 @@ class Part:
                 self._context.driver.give_up(self.grant.streamed_attempt)
                 self._stored += self._stream.names
         await asyncio.to_thread(self._clean_up)
+
+    @property
+    def _known_bytes(self) -> int:
+        return sum(self._known.values())
 
     def _job_bytes(self) -> int:
         chosen = self.grant.job_bytes or self._layout.size // self.grant.chunks
@@ -221,7 +255,7 @@ class Part:
         names = self._stored + (stream.names if stream else [])
         self._context.store.sync(names)
         kept_sums, sums = encoder.element_sums()
-        index = self._layout.table_of(self._batches).index(self._layout.layout)
+        index = self._layout.table_of(self.recovery.ranks).index(self._layout.layout)
         self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums), index)
         self._stored, self._stream_stands = [], stream is not None
         hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)

@@ -115,18 +115,30 @@ class BlockHasher:
             raise MessageError(_NOT_COVERED)
         subtrees = _sorted([merged.subtrees, _leaves(merged.edges).subtrees])
         self._check_coverage(subtrees)
+        return self._folded(subtrees, merged.edges).tobytes()
+
+    def wrong_blocks(self, parts: Sequence[PartialHashes], digests: bytes) -> list[int]:
+        """Return the numbers of the blocks that the parts do not cover, or that lack their digest in this table."""
+        merged, signed = self.merge(parts), np.frombuffer(digests, np.uint32).reshape(-1, 8)
+        tails = [(position, data) for position, data in merged.edges if self._tails.get(position) == len(data)]
+        subtrees = _sorted([merged.subtrees, _leaves(tails).subtrees])
+        if not len(subtrees):
+            return list(range(len(signed)))
+        return [int(each) for each in np.flatnonzero((self._folded(subtrees, tails) != signed).any(axis=1))]
+
+    def _folded(self, subtrees: NDArray[np.void], tails: Sequence[tuple[int, bytes]]) -> Values:
         bounds = np.searchsorted(subtrees["first"], np.arange(0, self._starts[-1] // LEAF_BYTES + 1, _LEAVES))
         first, at = bounds[:-1], bounds[1:] - 1
         values = subtrees["value"]
-        table = values[at]
+        table: Values = values[at]
         while (at > first).any():  # fold each block's subtrees from the right
             at = at - 1
             for chosen, root in ((at > first, False), (at == first, True)):
                 table[chosen] = hash_parents(values[at[chosen]], table[chosen], root=root)
-        for position, data in merged.edges:
+        for position, data in tails:
             if position % BLOCK_BYTES == 0:  # a block of one leaf is its own root
                 table[position // BLOCK_BYTES] = np.frombuffer(digest(data), np.uint32)
-        return table.tobytes()
+        return table
 
     def _check_coverage(self, subtrees: NDArray[np.void]) -> None:
         """Require each subtree to begin where the previous one ends, or at the next block after a file's end."""

@@ -39,6 +39,19 @@ class Mode(IntEnum):
     BOTH = 2
 
 
+class Stage(IntEnum):
+    """The stages in which trainer nodes make what they lack of the parent. Those that are not needed are left out."""
+
+    OWN_SHARE = 0  # use the node's share, which may be of another version or cut differently
+    SUM = 1  # return the element sums of the weights that the ranks have shown
+    IDENTIFY = 2  # on one node: from all sums, return the version that the weights are
+    OWN_WEIGHTS = 3  # use the weights, and the steps since that version
+    PEERS = 4  # download ranges
+    HASH = 5  # return the hashes of the node's part of the parent
+    COMPARE = 6  # on one node: from all hashes, return the blocks that lack their signed digest
+    REPAIR = 7  # download those blocks, and the blocks of what is still missing
+
+
 class Grant(msgspec.Struct, frozen=True, array_like=True):
     """Authorises `nodes`, the head first, to supply the parts of one publish. Signed by the publisher."""
 

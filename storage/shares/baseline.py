@@ -1,7 +1,7 @@
 """Keep the bytes that this node contributed to the latest version, to compare the next one with.
 
 There is one copy, in one file per batch. A publish updates it in place and logs the old values, which are restored if
-the publish fails. Nothing is synced: a batch is used only if it matches its checksum, and is otherwise sent whole.
+the publish fails. Nothing is synced: a batch is used only if it matches its checksum, and is otherwise made again.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count
 _CHECKSUM_BYTES: Final = 16
+_SCRATCH: Final = "scratch"
 _ARRAY_OF_THREE: Final = b"\x93"  # in MessagePack
 
 
@@ -69,6 +70,10 @@ class Baseline:
     def __init__(self, folder: Path, data: Path) -> None:
         self.folder = folder
         self._data = data
+        self.scratch = data / _SCRATCH
+        """Takes the batches of a `ParentDraft`."""
+        self.is_checked = False
+        """Whether this process has made a part. Until then, a crash of the machine may have torn the batches."""
         self._undo = Spool(folder / "undo")
         self._undo_across = Spool(folder / "undo-across")
         self._mapped: dict[str, Bytes] = {}
@@ -97,7 +102,7 @@ class Baseline:
         self._clear_undo()
         (self.folder / "pending").unlink(missing_ok=True)
         self.pending, state = State(), self.committed
-        self.drop_cache()
+        self.drop_scratch()
         stored = set(self._stored_keys()) if state.attempt == attempt else set()
         self._checksums = {
             key: each for key, each in state.checksums.items() if key in stored and len(each) == _CHECKSUM_BYTES
@@ -107,7 +112,31 @@ class Baseline:
 
     def prepare(self, state: State, index: ExtentIndex | None = None) -> None:
         """Record a finished part, and where its batches lie in its version."""
-        self.pending = self._write("pending", state, index)
+        self.pending, self.is_checked = self._write("pending", state, index), True
+
+    def adopt(self, attempt: bytes, folder: Path, checksums: dict[str, bytes], index: ExtentIndex) -> None:
+        """Move further batches of the parent, which has this publish id, from a folder in `scratch` into the share."""
+        for key in checksums:
+            self.drop(key)
+            (folder / key).replace(self._data / key)
+        self._checksums.update(checksums)
+        state = State(attempt, checksums=dict(self._checksums), sums=pack_sums(self._sums))
+        self.committed = self._write("committed", state, index)
+
+    def write_scratch(self, path: Path, batch: Bytes) -> None:
+        """Write a file below `scratch`. Raises NoSpaceError."""
+        with named(self._data):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(batch.data)
+
+    def drop_scratch(self) -> None:
+        """Delete everything in `scratch`."""
+        shutil.rmtree(self.scratch, ignore_errors=True)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Between publishes, whether one that never finished its part has left something for `rewind` to undo."""
+        return not self.pending.attempt and ((self.folder / "undo-across").exists() or self.scratch.exists())
 
     def confirm(self, attempt: bytes) -> None:
         """Make the pending part final if it belongs to the committed version with this publish id."""
@@ -189,8 +218,20 @@ class Baseline:
         with named(self._data):
             (self._data / key).write_bytes(batch.data)
 
+    def check(self, key: str, size: int) -> None:
+        """Delete a batch of the parent if it is damaged."""
+        if self.has(key) and self.open(key, size) is None:
+            self.drop(key)
+
+    def drop(self, key: str) -> None:
+        """Delete a batch."""
+        for table in (self._addresses, self._mapped, self._checksums, self._sums):
+            table.pop(key, None)
+        (self._data / key).unlink(missing_ok=True)
+
     def keep_only(self, keys: Container[str]) -> None:
         """Delete the batches that this node no longer owns."""
+        self.drop_scratch()
         self._mapped = {key: batch for key, batch in self._mapped.items() if key in keys}
         self._addresses = {key: address for key, address in self._addresses.items() if key in keys}
         for key in self._stored_keys():

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import Final
+from typing import Final, Protocol
 
 import numpy as np
 
@@ -41,6 +41,13 @@ Outlet = Callable[[bytes], bool]
 def chunk_bytes_for(covered_bytes: int) -> int:
     """Return the largest size of a chunk that covers so many bytes of the model."""
     return min(max(covered_bytes, _MIN_CHUNK_BYTES), _MAX_CHUNK_BYTES)
+
+
+class OldBytes(Protocol):
+    """Supplies the parent's bytes of batches that the share lacks."""
+
+    def read(self, batch: PlacedBatch) -> Bytes | None:
+        """Return a copy of a batch's old bytes, or None. Called from several threads."""
 
 
 class SlotParent:
@@ -138,7 +145,7 @@ class ShareEncoder:
         self,
         layout: BatchLayout,
         baseline: Baseline,
-        slot: SlotParent | None,
+        slot: OldBytes | None,
         mode: Mode,
         *,
         codec: CodecOptions,

@@ -36,6 +36,7 @@ from ..transport.checkpoint import plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .parts import Parts
+from .recovery import Recovery
 from .schedule import Inventory, Schedule, checkpoint_specs, schedules, share_specs
 from .sender import ALIGNMENT, Sender, SendPlan
 
@@ -424,17 +425,32 @@ class _Publish:
 
         def join() -> messages.Joined:
             nonlocal joined
-            joined = channel.call(messages.Join(granted, plan.layout, sending.batches), messages.Joined)
-            return joined
+            joined = channel.call(
+                messages.Join(granted, plan.layout, sending.batches, can_recover=True), messages.Joined
+            )
+            return msgspec.structs.replace(joined, needs_recovery=bool(joined.needs_recovery))
 
         def choose(answers: list[messages.Joined]) -> messages.Start:
             mode = _choose_mode(answers, plan.size_bytes, snapshot_due=granted.snapshot_due)
             by_node = [[each for own, each in zip(node_of, answers, strict=True) if own == node] for node in nodes]
             return messages.Start(mode, _reserve_indexes(by_node, mode))
 
-        start = group.phase("joining", join, choose)
+        def choose_if_ready(answers: list[messages.Joined]) -> messages.Start | None:
+            needs = [each.needs_recovery for each in answers]  # None from a rank of an earlier release
+            return None if any(needs) and None not in needs else choose(answers)
+
+        def show_weights(is_taken: bool) -> None:
+            with exchange.running():
+                if is_taken:
+                    sender.show([exchange], self._export.specs, files, joined.batches_at_once)
+
+        def recover() -> messages.Start:
+            recovered = Recovery(group, channel, joined, sealers).run(plan.size_bytes, show_weights)
+            return group.phase("joining", lambda: recovered, choose)
+
         sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
         files = {**self._export.side_files, **plan.generated}
+        start = group.phase("joining", join, choose_if_ready) or recover()
 
         def encode() -> list[int] | None:
             with exchange.running():
@@ -447,13 +463,18 @@ class _Publish:
 
         seals = group.phase("encoding", encode, number)
 
-        def seal() -> list[SignedPart]:
-            return [channel.call(seals[channel.welcome.node], messages.Sealed).part] if group.rank in sealers else []
+        def seal() -> list[Any]:
+            if group.rank not in sealers:
+                return []
+            sealed = channel.call(seals[channel.welcome.node], messages.Sealed)
+            return [sealed.part, sealed.warning]
+
+        def commit(answers: list[list[Any]]) -> PublishResult:
+            self._warnings += [warning for each in answers for warning in each[1:] if warning]
+            return self._commit(granted, [answers[at][0] for at in sealers])
 
         try:
-            return group.phase(
-                "committing", seal, lambda parts: self._commit(granted, [parts[at][0] for at in sealers])
-            )
+            return group.phase("committing", seal, commit)
         except LeaderLostError:
             with contextlib.suppress(LocalError):  # the head may have committed before the leader died
                 return self._outcome(granted)
@@ -484,7 +505,7 @@ class _Publish:
 def _choose_mode(joined: Sequence[messages.Joined], size_bytes: int, *, snapshot_due: bool) -> Mode:
     """Choose a patch, a snapshot or both.
 
-    A snapshot goes alone if the nodes lack the previous values of most bytes, as after a change of the world size.
+    A snapshot goes alone if the nodes lack the previous values of most bytes, and could not recover them.
     """
     if 2 * sum(each.known_bytes for each in joined) < size_bytes:
         return Mode.SNAPSHOT

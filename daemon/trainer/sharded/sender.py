@@ -128,7 +128,24 @@ class Sender:
         batches_at_once: int = 1,
     ) -> list[int] | None:
         """Send all batches, wait until they are encoded, and return the node's chunk counts if they are final."""
+        self._channel.send(Start(mode, list(numberings)))
+        # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
+        self._fill(self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1), holdings, specs, files)
+        return self._channel.receive(Encoded).counts
 
+    def show(
+        self, holdings: Sequence[Supply], specs: Mapping[str, Spec], files: Mapping[str, bytes], batches_at_once: int
+    ) -> None:
+        """Send all batches before `send`, for the recovery of the nodes' shares."""
+        self._fill(self._slots(batches_at_once, is_encoded=False), holdings, specs, files)
+
+    def _fill(
+        self,
+        slots: Iterator[memoryview],
+        holdings: Sequence[Supply],
+        specs: Mapping[str, Spec],
+        files: Mapping[str, bytes],
+    ) -> None:
         def sources() -> Iterator[tuple[Piece, Any, int, Spec]]:
             for holding, mine in zip(holdings, self._plan.owned, strict=True):
                 found = holding.sources()
@@ -137,9 +154,7 @@ class Sender:
             for path in self._plan.paths:
                 yield Piece(path, 0, len(files[path])), Raw("U8", (), files[path]), 0, _BYTES
 
-        self._channel.send(Start(mode, list(numberings)))
-        # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
-        slots, room = self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1), memoryview(b"")
+        room = memoryview(b"")
         with self._reader.batch():
             for piece, tensor, start, spec in sources():
                 done = 0
@@ -149,9 +164,8 @@ class Sender:
                     copy_range(self._reader, piece.name, tensor, spec, start + done, room[:size])
                     room, done = room[size:], done + size
         next(slots, None)
-        return self._channel.receive(Encoded).counts
 
-    def _slots(self, at_once: int) -> Iterator[memoryview]:
+    def _slots(self, at_once: int, *, is_encoded: bool = True) -> Iterator[memoryview]:
         """Yield the shared memory for each copy in turn, and hand over each run of buffers when it is full."""
         channel, runs = self._channel, self._plan.runs(at_once)
         firsts = range(0, len(channel.buffers) - at_once + 1, at_once)
@@ -162,8 +176,8 @@ class Sender:
             for start, end in run.copies:
                 yield memory[start:end]
             self._reader.flush()
-            channel.send(Filled(first, run.batches, number * at_once))
-            if self._progress is not None:
+            channel.send(Filled(first, run.batches, number * at_once if is_encoded else None))
+            if is_encoded and self._progress is not None:
                 self._progress(
                     PublishProgress(stage="encode", done_bytes=run.done_bytes, total_bytes=runs[-1].done_bytes)
                 )
