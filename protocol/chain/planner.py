@@ -32,6 +32,9 @@ _NEAR: Final = 4
 _STEPS_WORTH: Final = 4
 """A host that prefers steps downloads up to this many times as much for them."""
 
+_AHEAD: Final = 32
+"""This many patches of a long chain are downloaded at a time, which bounds the work for each chunk."""
+
 _FIRST_STEP_SHARE: Final = 1 / 64
 """The assumed size of an incremental patch relative to its version, until the stream has had one."""
 
@@ -56,6 +59,7 @@ class FollowedStream:
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
     relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
     is_cramped: bool = False  # space was refused since `held` last changed, so steps are not preferred
+    is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
 
 
 class ChainPlanner:
@@ -83,6 +87,8 @@ class ChainPlanner:
         """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.prefers_steps = False
         """Whether this host rebuilds on demand, so that any other patch costs it a pass over the model."""
+        self.prefers_copy: dict[str, Callable[[tuple[Transition, ...]], bool]] = {}
+        """By stream, what says whether blocks will be copied instead of a chain that begins with a snapshot."""
         self.following: dict[str, FollowedStream] = {}
         self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
@@ -183,6 +189,8 @@ class ChainPlanner:
         if following is None or target is None or stream in self.seeding:
             return
         following.route = self._route(following, target)
+        route, prefers_copy = following.route, self.prefers_copy.get(stream)
+        following.is_withheld = bool(route and not route[0].source and prefers_copy and prefers_copy(route))
         self._aim_before_gap(following)
         announced = following.announced or ()
         if following.route is None or _attempts(following.route)[: len(announced)] != announced:
@@ -270,15 +278,18 @@ class ChainPlanner:
         missing = self._bytes_left(transition)
         if not missing or missing >= _UNOBTAINABLE:
             return missing
-        state, site = self._patches[transition.attempt], self._site()
+        return missing - int(missing * self.near_share(self._patches[transition.attempt]) * (_NEAR - 1) / _NEAR)
+
+    def near_share(self, state: PatchState) -> float:
+        """Return the share of a patch's missing data chunks that peers at this site offer."""
+        site = self._site()
         lacking = (state.expected() or 0) & ~state.have.data
         near = 0
         for peer in self._peers.values():
             offered = peer.offers.advertised(state.attempt)
             if offered is not None and peer.site == site and not (peer.score.is_penalized or peer.is_refusing):
                 near |= offered.data & lacking
-        share = near.bit_count() / max(lacking.bit_count(), 1)
-        return missing - int(missing * share * (_NEAR - 1) / _NEAR)
+        return near.bit_count() / max(lacking.bit_count(), 1)
 
     def _bytes_left(self, transition: Transition) -> int:
         state = self._patches.get(transition.attempt)
@@ -340,11 +351,11 @@ class ChainPlanner:
                 continue
             found = self._wanted_of(following)
             if self._finds_room(following, found):
-                wanted += found
+                wanted += found if len(found) <= _AHEAD else _first_of_chain(found, following.route or ())
         return wanted
 
     def _wanted_of(self, following: FollowedStream) -> list[PatchState]:
-        route = following.route or ()
+        route = () if following.is_withheld else following.route or ()
         states = [self._patches[patch.attempt] for patch in route if patch.attempt in self._patches]
         wanted = [state for state in states if not state.complete()]
         if following.restore:
@@ -454,6 +465,12 @@ class ChainPlanner:
         """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         if stream in self.following:
             self.following[stream].metadata_of = manifests
+
+
+def _first_of_chain(wanted: list[PatchState], route: tuple[Transition, ...]) -> list[PatchState]:
+    """Leave out the later patches of the chain, except its last, which neighbors may expect from this node."""
+    later = set(_attempts(route[:-1]))
+    return wanted[:_AHEAD] + [state for state in wanted[_AHEAD:] if state.attempt not in later]
 
 
 def _attempts(route: tuple[Transition, ...]) -> tuple[bytes, ...]:

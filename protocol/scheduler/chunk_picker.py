@@ -7,7 +7,7 @@ import operator
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from ..bitmap import bits_of, iterate, lowest
+from ..bitmap import EVERYTHING, bits_of, iterate, lowest
 from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..swarm.effects import Effect, Send
@@ -61,6 +61,8 @@ class Requester:
         self._rng = rng
         self._inflight_limit = inflight_limit
         self._paused_until_s = 0.0
+        self.late_share: Callable[[PatchState, float], int] = lambda _patch, _now_s: EVERYTHING
+        """Returns the chunks that this node imports of a patch that is not assigned to its site."""
 
     def hold_off(self, until_s: float) -> None:
         """Send no requests before `until_s`."""
@@ -163,6 +165,9 @@ class Requester:
         if peer.site != site and self._plans.awaits_assignment(patch, now_s):
             return
         plan, meta_plan = self._plans.update(patch, None, now_s)
+        if peer.site != site and plan.active is None:
+            near, share = self.offers_by_distance(patch, plan)[0], self.late_share(patch, now_s) if data else EVERYTHING
+            meta, bits = meta & share & ~near.meta, bits & share & ~near.data
         if meta:
             self.send_requests(peer, patch, meta & meta_plan.requestable_from(peer, site), now_s, META_ORDINAL)
         if not bits:

@@ -38,6 +38,7 @@ from .chunk_picker import Requester
 from .endgame import RequestRebalancer
 from .failover import Failover
 from .head_relay import HeadRelay
+from .late_imports import LateImports
 from .plans import REFUSED_S, Plans
 from .prefetch import Prefetcher
 from .timeouts import RequestTimeouts
@@ -95,6 +96,8 @@ class Downloader:
             rng,
             inflight_limit,
         )
+        self._late = LateImports(gossip, peers, node, self._local_site)
+        self._requester.late_share = self._late.share
         self._rebalancer = RequestRebalancer(peers, self.plans, emit, self._local_site, self._requester.send_requests)
         self._failover = Failover(
             self.inventory, peers, self.plans, self.uploader, self._requester, self._rebalancer, emit, self._local_site
@@ -264,6 +267,7 @@ class Downloader:
         if plans is not None and (peer.site != self.site or plans[0].origin.is_local):
             self._prefetcher.promote(patch, new.data & plans[0].requestable_from(peer, self.site), peer, now_s)
         if patch.lacks(new):
+            self._late.note_offer(peer, patch, now_s)
             self.request_from(peer, now_s)
 
     def expected_size(self, peer: PeerState, name: bytes) -> int | None:
@@ -375,6 +379,7 @@ class Downloader:
             self.planner.plan(stream)
         wanted = self.planner.wanted()
         self.inventory.trim(wanted)
+        self._late.prune({patch.attempt for patch in wanted}, now_s)
         self._head_relay.tick(wanted, now_s)
         self.request(now_s)
 

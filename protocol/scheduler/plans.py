@@ -47,7 +47,7 @@ EXIT_S: Final = 1.0
 class Plan:
     """The chunks of one patch that this node may download across sites, as bitmaps of ordinals.
 
-    Without an assignment (a late joiner, an old patch) there is no restriction.
+    Without an assignment (a late joiner, an old patch) `late_imports.py` decides instead.
     """
 
     assignment: Assignment | None

@@ -52,7 +52,7 @@ class BlockTransfer:
         self._gossip = gossip
         self._peers = peers
         self._emit = emit
-        self._site = site
+        self.site = site
         self._wanted: dict[bytes, _Wanted] = {}
         self._requests: dict[tuple[int, int], _PendingBlock] = {}  # by connection and request number
         self._serving: dict[int, int] = {}  # blocks being sent, by connection
@@ -76,16 +76,16 @@ class BlockTransfer:
 
     def holders(self, manifest: bytes, *, within_site: bool = False) -> list[PeerState]:
         """Return the connected peers that advertise a version, nearest first."""
-        peers = (peer for peer in self._peers.values() if not within_site or peer.site == self._site)
+        peers = (peer for peer in self._peers.values() if not within_site or peer.site == self.site)
         advertised = [peer for peer in peers if self._advertises(peer, manifest)]
-        return sorted(advertised, key=lambda peer: (peer.site != self._site, peer.path.min_rtt_s or 1.0, peer.number))
+        return sorted(advertised, key=lambda peer: (peer.site != self.site, peer.path.min_rtt_s or 1.0, peer.number))
 
     def unobtainable(self, manifest: bytes) -> set[int]:
         """Return the unrequested blocks of a version if every connected peer has refused it, else an empty set."""
         wanted = self._wanted.get(manifest)
         if wanted is None:
             return set()
-        if any(self._may_ask(peer, wanted) for peer in self._peers.values()):
+        if self._sources(manifest, wanted):
             return set()
         return wanted.blocks - wanted.asked
 
@@ -97,12 +97,9 @@ class BlockTransfer:
         for number, _ in self._requests:
             load[number] = load.get(number, 0) + 1
         for manifest, wanted in self._wanted.items():
+            sources = self._sources(manifest, wanted)
             for block in sorted(wanted.blocks - wanted.asked):
-                ready = [
-                    peer
-                    for peer in self._peers.values()
-                    if load.get(peer.number, 0) < BLOCKS_PER_PEER and self._may_ask(peer, wanted)
-                ]
+                ready = [peer for peer in sources if load.get(peer.number, 0) < BLOCKS_PER_PEER]
                 if not ready:
                     break
                 peer = min(ready, key=lambda each: self._rank(each, manifest, load))
@@ -110,7 +107,7 @@ class BlockTransfer:
                 load[peer.number] = load.get(peer.number, 0) + 1
 
     def _rank(self, peer: PeerState, manifest: bytes, load: Mapping[int, int]) -> tuple[bool, bool, int, float, int]:
-        elsewhere = peer.site != self._site
+        elsewhere = peer.site != self.site
         return (
             not self._advertises(peer, manifest),
             elsewhere,
@@ -124,10 +121,19 @@ class BlockTransfer:
         heads = record.block_heads if peer.record is not None and record is not None else ()
         return any(head.manifest == manifest for head in heads)
 
-    def _may_ask(self, peer: PeerState, wanted: _Wanted) -> bool:
-        if wanted.within_site and peer.site != self._site:
-            return False
-        return peer.record is not None and peer.node not in wanted.refused
+    def _sources(self, manifest: bytes, wanted: _Wanted) -> list[PeerState]:
+        """Return the peers to ask now. Other sites wait for holders at this one, and relaying heads for any holder."""
+        peers = [peer for peer in self._peers.values() if peer.record and peer.node not in wanted.refused]
+        holders = [peer for peer in peers if self._advertises(peer, manifest)]
+        if wanted.within_site or any(peer.site == self.site for peer in holders):
+            peers, holders = ([peer for peer in each if peer.site == self.site] for each in (peers, holders))
+        if not any(peer.record and peer.record.seeding for peer in peers) or manifest not in self._gossip.manifests:
+            return peers
+        stream = self._gossip.manifests[manifest].stream
+        near = (peer.record for peer in self._peers.values() if peer.record and peer.site == self.site)
+        if holders or (wanted.within_site and any(head.stream == stream for each in near for head in each.all_heads)):
+            return [peer for peer in peers if peer.record and stream not in peer.record.seeding]
+        return peers
 
     def _send_request(self, peer: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
         number, self._next = self._next, (self._next + 1) % 2**31

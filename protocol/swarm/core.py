@@ -434,7 +434,7 @@ class Swarm:
             return
         site = label_of(self.node, self.downloader.site, self.connected())
         if site != self.downloader.site:
-            self.downloader.site = site
+            self.downloader.site = self.blocks.site = site
             self._effects.append(SiteFound(site))
 
     def _maintain_connections(self, now_s: float) -> None:

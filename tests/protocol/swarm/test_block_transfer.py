@@ -49,15 +49,15 @@ def test_the_nearest_holder_is_asked_first_and_each_for_a_few_at_a_time(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     asked = world.requests()
     assert [peer for peer, _, _ in asked[:BLOCKS_PER_PEER]] == [HOLDS_TOO] * BLOCKS_PER_PEER
-    assert len(asked) == 3 * BLOCKS_PER_PEER
-    assert [block for _, _, block in asked] == list(range(3 * BLOCKS_PER_PEER))
+    assert HOLDS not in [peer for peer, _, _ in asked], "a busy neighbor is no reason to ask another site"
+    assert [block for _, _, block in asked] == list(range(2 * BLOCKS_PER_PEER))
 
 
 def test_an_arriving_block_makes_room_for_the_next(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     peer, request, _ = world.requests()[0]
     world.blocks.arrived(peer, request, 1.0, good=True)
-    assert [(to, block) for to, _, block in world.requests()] == [(peer, 3 * BLOCKS_PER_PEER)]
+    assert [(to, block) for to, _, block in world.requests()] == [(peer, 2 * BLOCKS_PER_PEER)]
 
 
 @pytest.mark.parametrize("how", ["rejected", "wrong", "silent", "gone"])

@@ -1,0 +1,26 @@
+"""A site downloads old patches once, although their chunk assignment is gone."""
+
+import pytest
+from support.swarm_world import World
+
+
+def late_site(hosts, versions, chunks):
+    world = World(seed=3)
+    (head,) = world.fleet()
+    made = [world.publish(head, chunks=chunks, size=2000) for _ in range(versions)]
+    needed = len({name for each in made for name in (*each.chunks, *each.lists)})
+    return world, made[-1], needed, [world.add(f"b{number}", "b") for number in range(hosts)]
+
+
+@pytest.mark.parametrize(("hosts", "versions", "chunks"), [(3, 1, 200), (3, 8, 4), (10, 1, 30)])
+def test_each_chunk_enters_the_site_once(hosts, versions, chunks):
+    world, last, needed, _ = late_site(hosts, versions, chunks)
+    world.until(lambda: world.all_have(last), 10)
+    assert needed <= world.asked_of["head"] <= 1.1 * needed
+
+
+def test_a_neighbor_that_downloads_nothing_loses_its_share():
+    world, last, needed, (idle, *others) = late_site(3, 36, 1)
+    idle.swarm.downloader.hold_off(world.now_s + 1000)
+    world.until(lambda: world.all_have(last, others), 10)
+    assert world.asked_of["head"] <= 1.1 * needed
