@@ -22,6 +22,8 @@ from numpy.typing import NDArray
 
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import MessageError, ProtocolError
+from ...protocol.gossip.dialer import HEAD_START_S
+from ...protocol.gossip.topology import wanted_links
 from ...protocol.ids import short
 from ...protocol.sharding.block_hashes import BlockHasher, PartialHashes
 from ...protocol.sharding.records import BATCH_BYTES, Grant, Stage
@@ -213,6 +215,13 @@ class ShareRecovery:
                 await self._reader.patches.patch_to(parent)
             await asyncio.sleep(_POLL_S)
 
+    async def _meet_neighbors(self) -> None:
+        """Wait for a new daemon's connections, because the head can only pass on whole blocks."""
+        swarm = self._swarm
+        wanted = wanted_links(swarm.presence.online(), swarm.node, swarm.gossip.publishers())
+        while wanted := set(filter(swarm.presence.is_online, wanted)) - {peer.node for peer in swarm.connected()}:
+            await asyncio.sleep(_POLL_S)
+
     def _give_up(self, batches: Iterable[PlacedBatch]) -> None:
         new = [batch for batch in batches if batch.key not in self._given_up]
         self._given_up.update(batch.key for batch in new)
@@ -258,6 +267,8 @@ class ShareRecovery:
 
     async def _from_peers(self, draft: ParentDraft) -> None:
         futile = 0
+        if draft.missing():
+            await within(2 * HEAD_START_S, self._meet_neighbors())
         async with self._reader.reading(self._grant.parent) as reading:
             async for window in self._windows(draft, draft.missing()):
                 window.drop(await reading.ranges(window.extents, window.write))
