@@ -42,7 +42,7 @@ async def test_a_new_host_loads_once_and_rebuilds_nothing(setup, head, root):
                 found = sorted(member.config.storage.slot_dir.rglob("*.safetensors"))
                 files.add(tuple((path, path.stat().st_mtime_ns) for path in found))
             await serve.until(lambda: hosts.vouches().vouched)
-            keys = re.findall(r"delta check.*key\W+(\w{32})", serve.log)
+            keys = re.findall(r"delta check.*id\W+(\w{32})", serve.log)
             assert set(keys) == {hosts.vouches().vouched[0].key.hex()}
             return outputs, len(re.findall(LOADS[kind], serve.output + serve.log)), len(files) > 1
 

@@ -61,8 +61,8 @@ class SharedCheck:
         if self._logged != (own.key, covered):
             self._logged = own.key, covered
             if covered:
-                _log.info("skipping the delta check, for which an issuer vouches", key=own.key.hex())
+                _log.info("skipping the delta check, for which an issuer vouches", id=own.key.hex())
             else:
                 remedy = "'patchswarm vouch grant' on the head lets one host's check serve all"
-                _log.info("this engine runs its own delta check", key=own.key.hex(), remedy=remedy)
+                _log.info("this engine runs its own delta check", id=own.key.hex(), remedy=remedy)
         return covered
