@@ -291,6 +291,13 @@ class SwarmDriver:
         self._record.set_head(head, slot)
         self._announce_soon()
 
+    def set_joining(self, stream: str, partial: Head | None, *, needs_one_band: bool = False) -> None:
+        """Advertise the version of a stream's partial copy, or that there is none any more."""
+        self._record.joining.pop(stream, None)
+        if partial is not None:
+            self._record.joining[stream] = partial, needs_one_band
+        self._announce_soon()
+
     def set_engines(self, engines: tuple[EngineState, ...]) -> None:
         """Advertise the state of this host's engines, within `record_lag_s`."""
         if engines != self._record.engines:

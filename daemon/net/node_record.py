@@ -65,6 +65,8 @@ class OwnRecord:
         self._heads: dict[str, Head] = {}
         self._slots: dict[str, Head] = {}
         self.on_demand = False
+        self.joining: dict[str, tuple[Head, bool]] = {}
+        """By stream, the version of a partial copy, and whether it needs patches with one band."""
         self.site = site
         self.stopped = False
         self.follow: tuple[str, ...] = ("*",)
@@ -112,6 +114,8 @@ class OwnRecord:
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
         trainers = sorted(self.trainers.keys() - self.controllers)[: MAX_CONTROLLERS - len(self.controllers)]
+        slots = [self._slots[head.stream] for head in heads if head.stream in self._slots]
+        slots += [head for head, _ in self.joining.values() if head.stream not in self._heads]
         record = NodeRecord(
             own.node_public_key,
             self.incarnation,
@@ -129,8 +133,8 @@ class OwnRecord:
             routing=self.routing,
             controllers=(*trainers, *self.controllers),
             scopes=tuple(self.trainers[node] for node in trainers),
-            on_demand=self.on_demand,
-            slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
+            on_demand=self.on_demand or any(one_band for _, one_band in self.joining.values()),
+            slot_heads=tuple(slots[:_MAX_HEADS]),
             engines=self.engines,
             started_ms=self.started_ms,
             checks=self.checks,
