@@ -29,6 +29,7 @@ from .serving.gateway import gateway
 from .serving.route import route
 from .serving.serve import serve
 from .weights import inspect, publish, pull, rollback, verify
+from .weights.train import train
 from .weights.watch import watch
 from .weights.write_deltas import write_deltas
 
@@ -105,6 +106,7 @@ for _command in (
     vouch,
     publish.publish,
     watch,
+    train,
     pull.pull,
     rollback.rollback,
     rollback.pin,

@@ -17,7 +17,7 @@ from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.completeness import check_complete
-from ...storage.checkpoint.reader import Source
+from ...storage.checkpoint.reader import Source, scan
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
@@ -69,6 +69,7 @@ from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
 from .patch_info import PatchInspector
 from .readiness import readiness
+from .tensors.sharded_session import ShardedSessions
 from .views import (
     backlog_of,
     known_version,
@@ -92,6 +93,7 @@ class NodeService:
     hosts: FleetBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
+    sharded: ShardedSessions | None = None
     draining_gateways: Callable[[], int] = int
     kernel_warnings: Callable[[], list[str]] = list
 
@@ -261,6 +263,12 @@ class NodeService:
         def check(source: Source) -> None:
             warnings.extend(check_complete(source, previous))
 
+        if self.sharded and self.sharded.remote_head(stream):
+            with await asyncio.to_thread(scan, Path(request.directory)) as source:
+                if not request.allow_incomplete:
+                    await asyncio.to_thread(check, source)
+                result = await self.sharded.publish_whole(stream, source, request, progress)
+            return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
         try:
             made = await self._publisher.publish(
                 stream,

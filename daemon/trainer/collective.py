@@ -81,24 +81,24 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
 
 
 def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (), label: str = "") -> T:
-    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, if there is one.
+    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, or has a publish token.
 
     With `gathers`, every rank raises instead unless all are in the same call, which `label` names.
     """
     if world_size() == 1:
         return step()
-    calls, is_head = calls_of(distributed(), publisher.stream), False
+    calls, claim = calls_of(distributed(), publisher.stream), 0.0
     if gathers:
         calls.enter(label)
     with contextlib.suppress(LocalError), Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel:
-        is_head = channel.welcome.is_head
+        claim = 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases send a bool
     if gathers:
         calls.announce()
-        heads = _from_all_ranks(_link(), is_head, calls.check)
+        heads = _from_all_ranks(_link(), claim, calls.check)
         calls.settle()
     else:
-        heads = from_all_ranks(is_head)
-    return _on_rank(heads.index(True) if any(heads) else 0, step, gathers)
+        heads = from_all_ranks(claim)
+    return _on_rank(heads.index(max(heads)), step, gathers)
 
 
 def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:

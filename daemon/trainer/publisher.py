@@ -24,6 +24,7 @@ import msgspec
 from ...storage.checkpoint.lost_tensors import counted, lost_data
 from ..client.client import Client
 from ..client.fleet import BarrierResult, FleetStatus, Until
+from ..client.job import as_trainer
 from ..client.schemas import PublishProgress, PublishResult
 from ..client.text import check_label
 from ..errors import BadInputError
@@ -561,6 +562,7 @@ class Publisher:
         publish = partial(self._send_once, directory, request)
         return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
 
+    @as_trainer()
     def _send_once(self, directory: Path, request: _Request, version: int | None) -> PublishResult:
         return self.client.publish(
             directory,

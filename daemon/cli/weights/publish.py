@@ -53,7 +53,7 @@ def publish(
 ) -> None:
     """Publish a checkpoint directory as the next version.
 
-    Run this on the head node. Every file in DIR is published unless it is excluded.
+    Run this on the head, or on a node with a publish token. Every file in DIR is published unless it is excluded.
     """
     from ...client.schemas import PublishProgress, PublishResult
     from ...config.units import format_size

@@ -59,7 +59,7 @@ class RemoteHead:
             )
         name = "" if job.startswith(PROCESS) else job  # of a job's processes, only the one that leads gets a number
         async with self._entering:
-            if self._entered != name:
+            if name not in (self._entered, messages.NO_JOB):
                 async with self._connected(name) as (_, entered):
                     await self.heard_of(entered.latest)
                 self._entered = name

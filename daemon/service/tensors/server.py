@@ -20,7 +20,7 @@ from ...api.server import serving_unix
 from ...client.errors import (
     ForbiddenError,
 )
-from ...client.schemas import PublishProgress
+from ...client.schemas import PublishProgress, PublishRequest, PublishResult
 from ...errors import ConfigError, InUseError
 from ...runtime.peer_credentials import peer_credentials
 from ...trainer.transport import messages
@@ -122,7 +122,7 @@ class TensorServer:
             case messages.Describe():
                 connection.send(await self._sessions.describe(stream))
             case messages.Publish():
-                await self._publish(connection, stream, request)
+                await self._publish(connection, stream, request, job)
             case messages.Begin():
                 await self._sessions.lead(connection, stream, request, job)
             case messages.Join():
@@ -141,23 +141,30 @@ class TensorServer:
         is_head = by_token or self._publisher.is_head_of(stream)
         return messages.Welcome(self._driver.node, is_head, layout, parts, by_token)
 
-    async def _publish(self, connection: Connection, stream: str, request: messages.Publish) -> None:
+    async def _publish(self, connection: Connection, stream: str, request: messages.Publish, job: str) -> None:
         def progress(done: int, total: int) -> None:
             connection.send(messages.Progress(PublishProgress(stage="encode", done_bytes=done, total_bytes=total)))
+
+        async def publish() -> PublishResult:
+            version, label = request.version, request.label
+            if self._sessions.remote_head(stream):
+                whole = PublishRequest(directory="", version=version, label=label, base=request.base, job=job)
+                return await self._sessions.publish_whole(
+                    stream, source, whole, lambda each: connection.send(messages.Progress(each))
+                )
+            made = await self._publisher.publish(
+                stream, source, progress, version=version, label=label, register_only=request.base
+            )
+            self._sessions.published(stream, made.slot.order, made.seconds["total"])
+            return publish_result(made)
 
         source = MemorySource(connection, await asyncio.to_thread(decode_layout, request.layout))
         # Two tasks, so that a cancellation also fails the reads that the encoder's threads are waiting for.
         async with asyncio.TaskGroup() as tasks:
             reading = tasks.create_task(source.run())
-            publishing = tasks.create_task(
-                self._publisher.publish(
-                    stream, source, progress, version=request.version, label=request.label, register_only=request.base
-                )
-            )
+            publishing = tasks.create_task(publish())
             publishing.add_done_callback(lambda _: reading.cancel())
-        made = publishing.result()
-        self._sessions.published(stream, made.slot.order, made.seconds["total"])
-        connection.send(messages.Done(publish_result(made)))
+        connection.send(messages.Done(publishing.result()))
 
 
 def _user(writer: asyncio.StreamWriter) -> int:

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -18,6 +20,7 @@ from ....protocol.sharding.records import Grant
 from ....protocol.wire.layout import Role
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
+from ....storage.checkpoint.reader import Source
 from ....storage.shares.batches import PlacedBatch
 from ...api.problems import told_of
 from ...client.errors import (
@@ -30,16 +33,18 @@ from ...client.errors import (
     UnknownVersionError,
     VersionNotRisingError,
 )
-from ...client.schemas import PublishResult
+from ...client.schemas import PublishProgress, PublishRequest, PublishResult
 from ...config.schema import Config, Stream
 from ...errors import ConflictError, NotRisingError
 from ...publish.context import PublishContext
 from ...publish.publisher import Publisher
 from ...replica.replica import Replica
+from ...runtime.threads import finish, hand_over
 from ...sharded.assembly import Assembled, Assembly
 from ...sharded.part import THREADS_PER_RANK, Part
 from ...sharded.run_queue import RunQueue
 from ...sharded.trainer_node import TrainerNode
+from ...trainer.sharded.lone_rank import LoneRank
 from ...trainer.transport import messages
 from .connection import Connection
 from .head_link import NO_CHUNKS, until
@@ -85,6 +90,26 @@ class ShardedSessions:
             return await head.describe() if head else messages.Described(None)
         tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)
         return messages.Described({each.name: (each.dtype, each.shape) for each in tensors})
+
+    async def publish_whole(
+        self, stream: str, source: Source, request: PublishRequest, progress: Callable[[PublishProgress], None]
+    ) -> PublishResult:
+        """On a node with a publish token, publish a checkpoint as a job of one rank does. Raises LocalError."""
+        if request.base:
+            raise InvalidRequestError(
+                "a node with a publish token cannot register a base, because the head must keep its files",
+                remedy="register it on the head, or publish it as an ordinary version",
+            )
+        await asyncio.to_thread(self.publisher.check_source, source)
+        rank = LoneRank(source, request.job, partial(hand_over, asyncio.get_running_loop(), progress))
+        with ThreadPoolExecutor(1, "rank") as thread:  # its own, because it waits for work in the loop's threads
+            work = thread.submit(rank.publish, self.config.local.socket, stream, request.label, request.version)
+            result = asyncio.wrap_future(work)
+            try:
+                return await asyncio.shield(result)
+            finally:
+                rank.abort()
+                await finish(asyncio.wait([result]))
 
     async def lead(self, connection: Connection, stream: str, begin: messages.Begin, job: str = "") -> None:
         """Serve the rank that authorises and commits the publish, and supplies batches like any other."""

@@ -1,6 +1,8 @@
 """Publish a model from all ranks of a torch.distributed job, each through its own node's daemon.
 
-The *leader* is the first rank on the head. It plans the checkpoint, has the head authorise the nodes, and commits.
+The *leader* is the first rank on the head, or else on a node with a publish token. It plans the checkpoint, has the
+head authorise the nodes, and commits.
+
 A publish has two halves. The first reads the model and agrees on a plan. The second moves the weights, and can run in
 the background from a copy of each rank's shards.
 """
@@ -17,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from ....protocol.sharding.records import Mode, Numbering, SignedPart
+from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
 from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
 from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
@@ -88,6 +90,17 @@ class _Plan:
     specs: Mapping[str, Spec] = field(default_factory=dict)
     """All ranks' tensors. Only the leader has them, and the headers and the index in `generated`."""
     generated: Mapping[str, bytes] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Weights:
+    """The checkpoint's layout and size, a rank's batches of it, and its calls of `Sender.show` and `Sender.send`."""
+
+    layout: bytes
+    size_bytes: int
+    batches: list[Batch]
+    show: Callable[[messages.Joined, bool], None]
+    send: Callable[[messages.Joined, messages.Start], list[int] | None]
 
 
 class ShardedPublisher:
@@ -171,7 +184,8 @@ class _Publish:
         with contextlib.ExitStack() as stack:
             stack.callback(self._disconnect)
             self._meet_in_one_call()
-            self._group.root = next((rank for rank, daemon in self._daemons.items() if daemon.is_head), 0)
+            heads = ((daemon.by_token, rank) for rank, daemon in self._daemons.items() if daemon.is_head)
+            self._group.root = min(heads, default=(False, 0))[1]
             self._latest = self._share_latest()
             self._plan = plan = self._agree_on_plan()
             if plan.schedule is not None:
@@ -268,8 +282,8 @@ class _Publish:
     def _require_head(self) -> None:
         if not self._unreachable and not any(each.is_head for each in self._daemons.values()):
             raise ShardedPublishError(
-                f"no rank's node is the head of stream {self._publisher.stream}, which signs each version",
-                remedy="run one rank on the head, or make a trainer node the head with 'patchswarm publisher adopt'",
+                f"no rank's node is the head of stream {self._publisher.stream}, or has a token to publish it",
+                remedy="run one rank on the head, or join with a token from 'patchswarm invite --publish STREAM'",
             )
 
     # -- planning ---------------------------------------------------------------------------------------------
@@ -329,7 +343,9 @@ class _Publish:
             specs.update(checkpoint_specs(inventories))
             self._require_head()
             own, layout, gatherer = inventories[self._group.root], b"", None
-            if own.specs.keys() == specs.keys() and not any(each.is_sharded for each in inventories):
+            is_whole = own.specs.keys() == specs.keys() and not any(each.is_sharded for each in inventories)
+            all_have_tokens = not self._unreachable and all(each.by_token for each in self._daemons.values())
+            if is_whole and (self._job.gather or not all_have_tokens):
                 self._check(specs, layout)
                 return [_Plan(None)] * len(inventories)
             if self._must_gather(inventories):
@@ -357,7 +373,9 @@ class _Publish:
     def _must_gather(self, inventories: Sequence[Inventory]) -> bool:
         """Return whether to gather the model on the leader. Raise if it can be neither gathered nor sent in parts."""
         daemons, known = self._daemons.values(), inventories[self._group.root].conversions.keys()
-        one_daemon = len({each.node for each in daemons}) <= 1 and all(each.parts <= 1 for each in daemons)
+        one_daemon = len({each.node for each in daemons}) <= 1 and all(
+            each.parts <= 1 + each.by_token for each in daemons
+        )
         can_gather = all(each.conversions.keys() <= known for each in inventories)
         if self._job.gather and not can_gather:
             raise BadInputError(
@@ -415,72 +433,37 @@ class _Publish:
         group, channel, exchange = self._group, self._channel, self._exchange
         node_of = [daemon.node for daemon in self._daemons.values()]
         nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
-        sealers = [node_of.index(node) for node in nodes]
 
         def authorise(_: object) -> messages.Granted:
             return channel.call(messages.Begin(plan.layout, self._job.label, nodes), messages.Granted)
 
         granted = group.phase("authorising the nodes", lambda: None, authorise)
-        joined = messages.Joined(0, lost_chunks=False)
+        sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
+        specs, files = self._export.specs, {**self._export.side_files, **plan.generated}
+        is_sent = False
 
-        def join() -> messages.Joined:
-            nonlocal joined
-            joined = channel.call(
-                messages.Join(granted, plan.layout, sending.batches, can_recover=True), messages.Joined
-            )
-            return msgspec.structs.replace(joined, needs_recovery=bool(joined.needs_recovery))
-
-        def choose(answers: list[messages.Joined]) -> messages.Start:
-            mode = _choose_mode(answers, plan.size_bytes, snapshot_due=granted.snapshot_due)
-            by_node = [[each for own, each in zip(node_of, answers, strict=True) if own == node] for node in nodes]
-            return messages.Start(mode, _reserve_indexes(by_node, mode))
-
-        def choose_if_ready(answers: list[messages.Joined]) -> messages.Start | None:
-            needs = [each.needs_recovery for each in answers]  # None from a rank of an earlier release
-            return None if any(needs) and None not in needs else choose(answers)
-
-        def show_weights(is_taken: bool) -> None:
+        def show(joined: messages.Joined, is_taken: bool) -> None:
             with exchange.running():
                 if is_taken:
-                    sender.show([exchange], self._export.specs, files, joined.batches_at_once)
+                    sender.show([exchange], specs, files, joined.batches_at_once)
 
-        def recover() -> messages.Start:
-            recovered = Recovery(group, channel, joined, sealers).run(plan.size_bytes, show_weights)
-            return group.phase("joining", lambda: recovered, choose)
-
-        sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
-        files = {**self._export.side_files, **plan.generated}
-        start = group.phase("joining", join, choose_if_ready) or recover()
-
-        def encode() -> list[int] | None:
+        def send(joined: messages.Joined, start: messages.Start) -> list[int] | None:
+            nonlocal is_sent
             with exchange.running():
-                specs = self._export.specs
-                return sender.send(start.mode, [exchange], specs, files, start.numberings, joined.batches_at_once)
+                counts = sender.send(start.mode, [exchange], specs, files, start.numberings, joined.batches_at_once)
+            is_sent = True
+            return counts
 
-        def number(counts: list[list[int] | None]) -> dict[bytes, messages.Seal]:
-            final = {node: each for node, each in zip(node_of, counts, strict=True) if each}
-            return dict(zip(nodes, _number_chunks([final[node] for node in nodes], start.numberings), strict=True))
-
-        seals = group.phase("encoding", encode, number)
-
-        def seal() -> list[Any]:
-            if group.rank not in sealers:
-                return []
-            sealed = channel.call(seals[channel.welcome.node], messages.Sealed)
-            return [sealed.part, sealed.warning]
-
-        def commit(answers: list[list[Any]]) -> PublishResult:
-            self._warnings += [warning for each in answers for warning in each[1:] if warning]
-            return self._commit(granted, [answers[at][0] for at in sealers])
-
+        weights = Weights(plan.layout, plan.size_bytes, sending.batches, show, send)
         try:
-            return group.phase("committing", seal, commit)
+            return publish_parts(group, channel, granted, node_of, weights, partial(self._commit, granted))
         except LeaderLostError:
-            with contextlib.suppress(LocalError):  # the head may have committed before the leader died
-                return self._outcome(granted)
+            if is_sent:
+                with contextlib.suppress(LocalError):  # the head may have committed before the leader died
+                    return self._outcome(granted)
             raise
 
-    def _commit(self, granted: messages.Granted, parts: list[SignedPart]) -> PublishResult:
+    def _commit(self, granted: messages.Granted, parts: list[SignedPart], warnings: list[str]) -> PublishResult:
         try:
             result = self._channel.call(messages.Commit(parts), messages.Done).result
         except ConnectionLostError as lost:
@@ -493,13 +476,66 @@ class _Publish:
                     f"rank {self._group.rank} lost the head while committing: the version is complete or absent",
                     remedy="restart the daemon and publish again",
                 ) from lost
-        return msgspec.structs.replace(result, warnings=self._warnings)
+        return msgspec.structs.replace(result, warnings=[*self._warnings, *warnings])
 
     def _outcome(self, granted: messages.Granted) -> PublishResult:
         self._disconnect()
         with self._publisher.connect(self._job.timeout_s) as channel:
             request = messages.Await(granted.grant, min(_OUTCOME_S, self._job.timeout_s / 2))
             return channel.call(request, messages.Done).result
+
+
+def publish_parts(
+    group: RankGroup,
+    channel: Channel,
+    granted: messages.Granted,
+    node_of: Sequence[bytes],
+    weights: Weights,
+    commit: Callable[[list[SignedPart], list[str]], PublishResult],
+) -> PublishResult:
+    """Run an authorised publish. `node_of` has each rank's node, and `commit` gets their parts and warnings."""
+    nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
+    sealers = [node_of.index(node) for node in nodes]
+    joined = messages.Joined(0, lost_chunks=False)
+
+    def join() -> messages.Joined:
+        nonlocal joined
+        joined = channel.call(
+            messages.Join(granted, weights.layout, weights.batches, can_recover=True), messages.Joined
+        )
+        return msgspec.structs.replace(joined, needs_recovery=bool(joined.needs_recovery))
+
+    def choose(answers: list[messages.Joined]) -> messages.Start:
+        mode = _choose_mode(answers, weights.size_bytes, snapshot_due=granted.snapshot_due)
+        by_node = [[each for own, each in zip(node_of, answers, strict=True) if own == node] for node in nodes]
+        return messages.Start(mode, _reserve_indexes(by_node, mode))
+
+    def choose_if_ready(answers: list[messages.Joined]) -> messages.Start | None:
+        needs = [each.needs_recovery for each in answers]  # None from a rank of an earlier release
+        return None if any(needs) and None not in needs else choose(answers)
+
+    def recover() -> messages.Start:
+        recovered = Recovery(group, channel, joined, sealers).run(weights.size_bytes, partial(weights.show, joined))
+        return group.phase("joining", lambda: recovered, choose)
+
+    start = group.phase("joining", join, choose_if_ready) or recover()
+
+    def number(counts: list[list[int] | None]) -> dict[bytes, messages.Seal]:
+        final = {node: each for node, each in zip(node_of, counts, strict=True) if each}
+        return dict(zip(nodes, _number_chunks([final[node] for node in nodes], start.numberings), strict=True))
+
+    seals = group.phase("encoding", partial(weights.send, joined, start), number)
+
+    def seal() -> list[Any]:
+        if group.rank not in sealers:
+            return []
+        sealed = channel.call(seals[channel.welcome.node], messages.Sealed)
+        return [sealed.part, sealed.warning]
+
+    def collect(answers: list[list[Any]]) -> PublishResult:
+        return commit([answers[at][0] for at in sealers], [text for each in answers for text in each[1:] if text])
+
+    return group.phase("committing", seal, collect)
 
 
 def _choose_mode(joined: Sequence[messages.Joined], size_bytes: int, *, snapshot_due: bool) -> Mode:

@@ -58,6 +58,14 @@ class SendPlan:
                 self.paths.append(layout.files[each.file].path)
         self._runs: dict[int, list[_Run]] = {}
 
+    @classmethod
+    def of_whole(cls, layout: Layout) -> SendPlan:
+        """Return the plan of a rank that reads all of a checkpoint's files."""
+        plan = cls(layout, [], [], with_files=True)
+        tensors = (each for each in layout.placed() if each.region.role is Role.TENSOR)
+        plan.batches[:0] = _pack((each.number, 0, each.region.size) for each in tensors)
+        return plan
+
     def runs(self, at_once: int) -> list[_Run]:
         """Return the batches in runs of at most `at_once`."""
         if at_once not in self._runs:
@@ -128,16 +136,20 @@ class Sender:
         batches_at_once: int = 1,
     ) -> list[int] | None:
         """Send all batches, wait until they are encoded, and return the node's chunk counts if they are final."""
-        self._channel.send(Start(mode, list(numberings)))
-        # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
-        self._fill(self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1), holdings, specs, files)
+        self._fill(self.start(Start(mode, list(numberings)), batches_at_once), holdings, specs, files)
         return self._channel.receive(Encoded).counts
+
+    def start(self, start: Start, batches_at_once: int) -> Iterator[memoryview]:
+        """Have the daemon begin to encode, and return the `slots` to fill."""
+        self._channel.send(start)
+        # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
+        return self.slots(batches_at_once if start.mode is Mode.INCREMENTAL else 1)
 
     def show(
         self, holdings: Sequence[Supply], specs: Mapping[str, Spec], files: Mapping[str, bytes], batches_at_once: int
     ) -> None:
         """Send all batches before `send`, for the recovery of the nodes' shares."""
-        self._fill(self._slots(batches_at_once, is_encoded=False), holdings, specs, files)
+        self._fill(self.slots(batches_at_once, is_encoded=False), holdings, specs, files)
 
     def _fill(
         self,
@@ -165,7 +177,7 @@ class Sender:
                     room, done = room[size:], done + size
         next(slots, None)
 
-    def _slots(self, at_once: int, *, is_encoded: bool = True) -> Iterator[memoryview]:
+    def slots(self, at_once: int, *, is_encoded: bool = True) -> Iterator[memoryview]:
         """Yield the shared memory for each copy in turn, and hand over each run of buffers when it is full."""
         channel, runs = self._channel, self._plan.runs(at_once)
         firsts = range(0, len(channel.buffers) - at_once + 1, at_once)

@@ -153,6 +153,11 @@ class Channel:
             line.send(b"\0")
         return True
 
+    def abort(self) -> None:
+        """Break the connection from another thread, which abandons the publish."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         """Disconnect, and wait until the daemon has released the stream, so that a retry does not find it busy."""
         with self._resources, contextlib.suppress(OSError):

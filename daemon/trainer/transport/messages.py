@@ -31,6 +31,9 @@ from ...client.schemas import Problem, PublishProgress, PublishResult
 REVISION: Final = b"\x01"
 """The byte that comes with the descriptor."""
 
+NO_JOB: Final = "="
+"""The job in the `Hello` of a caller that will not publish, and so does not need the head."""
+
 LENGTH_BYTES: Final = 4
 MAX_MESSAGE_BYTES: Final = 2**31
 

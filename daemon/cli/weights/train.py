@@ -1,0 +1,153 @@
+"""The `train` command."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+import click
+
+from ...config.home import Home
+from ...errors import BadInputError, InUseError, UnreachableError
+from .. import options
+from ..cluster import setup
+
+_PORTS: Final = range(20_000, 29_000)
+"""Below the ports of outgoing connections and of torchrun."""
+_TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.option(
+    "--dir",
+    "folder",
+    metavar="DIR",
+    envvar=[f"{options.ENVIRONMENT_PREFIX}_{name}_DIR" for name in ("TRAIN", "SLURM")],
+    type=click.Path(path_type=Path),
+    help="Directory for homes, on the node's own disk.  [default: $PATCHSWARM_SLURM_DIR, or patchswarm-UID in $TMPDIR]",
+)
+@click.option("--site", help="A new home's location.  [default: the head's]")
+@click.option(
+    "--listen",
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    default=":0",
+    help="A new home's address for peer connections. Port 0 is a free one from 20000 to 28999.",
+)
+@click.option(
+    "--advertise",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address that peers dial; repeatable.  [default: the one that reaches the head]",
+)
+@click.option(
+    "--linger",
+    "linger_s",
+    default="30min",
+    type=options.DURATION,
+    help="The longest wait for the last version to leave this node.",
+)
+def train(
+    *,
+    command: tuple[str, ...],
+    folder: Path | None,
+    site: str | None,
+    listen: str,
+    advertise: tuple[str, ...],
+    linger_s: float,
+) -> None:
+    """Run a trainer on this node, with a daemon to publish through.
+
+    Joins with the token in $PATCHSWARM_JOIN_TOKEN, from 'patchswarm invite --publish STREAM'. The daemon runs until
+    COMMAND has ended and its last version has left the node. The exit code is that of COMMAND.
+    """
+    import asyncio
+    import secrets
+    import shutil
+    import socket
+    import tempfile
+
+    from ....protocol.ids import digest
+    from ....protocol.wire.enrollment import TokenError, decode_token
+    from ...client.job import job_name
+    from ...pki.publish_right import PublishRight
+    from ...serve.train import Training, seat_in
+    from ...telemetry import logs
+
+    remedy = f"set {_TOKEN} to what 'patchswarm invite --publish STREAM' prints on the head"
+    try:
+        token = decode_token(text) if (text := os.environ.get(_TOKEN, "")) else None
+    except TokenError as error:
+        raise BadInputError(f"{_TOKEN}: {error}") from None
+    if token is None or token.publish is None:
+        raise BadInputError("the token carries no right to publish" if token else "there is no token", remedy=remedy)
+    if not shutil.which(command[0]):
+        raise BadInputError(f"{command[0]}: no such program", remedy="check PATH on this node")
+    logs.configure("info", "auto")
+    (stream, head_site), job = token.publish, job_name() or f"train-{secrets.token_hex(8)}"
+    folder = folder.expanduser() if folder else Path(tempfile.gettempdir(), f"patchswarm-{os.geteuid()}")
+    # With the machine in its name, a home stays this node's even if the folder turns out to be shared.
+    name = f"train-{digest(token.invite + socket.gethostname().encode())[:5].hex()}"
+    with seat_in(folder, name, job, _is_usable) as seat:
+        if seat.is_owner:
+            if not seat.home.is_initialised():
+                _join(text, seat.home, site or head_site, _with_port(listen), advertise)
+            PublishRight(stream, token.issuer, job).save(seat.home.keys)
+        code = asyncio.run(Training(seat, stream, command, linger_s).run())
+    raise click.exceptions.Exit(code)
+
+
+def _join(token: str, home: Home, site: str, listen: str, advertise: tuple[str, ...]) -> None:
+    """Enroll, and try again while the head restarts or is busy with the job's other nodes."""
+    import time
+
+    from ...serve.train import HEAD_S
+
+    until_s = time.monotonic() + HEAD_S
+    while not home.is_initialised():
+        try:
+            setup.enroll(token, home, site=site, listen=listen, advertise=advertise, quiet=True)
+        except UnreachableError:
+            if time.monotonic() > until_s:
+                raise
+            time.sleep(1)
+
+
+def _is_usable(home: Home) -> bool:
+    """Return False for a home that a killed job's daemon still has, or whose port another program has taken."""
+    from ...config.schema import Config
+
+    if not home.is_initialised():
+        return True
+    try:
+        with home.lock():
+            return not (address := Config.load(home).node.listen) or _is_free(address)
+    except InUseError:
+        return False
+
+
+def _with_port(listen: str) -> str:
+    """Replace port 0. Raises InUseError, before a use of the token is spent."""
+    import secrets
+
+    from ...net.listener import bind
+
+    if listen.endswith(":0"):
+        tries = [f"{listen[:-1]}{secrets.choice(_PORTS)}" for _ in range(100)]
+        listen = next(filter(_is_free, tries), tries[0])
+    if listen:
+        bind(listen).close()
+    return listen
+
+
+def _is_free(address: str) -> bool:
+    from ...net.listener import bind
+
+    try:
+        bind(address).close()
+    except InUseError:
+        return False
+    return True

@@ -1,0 +1,207 @@
+"""Run a trainer's command beside a daemon, on a node that a scheduler has lent to its job."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import itertools
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+import structlog
+
+from ..client.aio_client import AsyncClient
+from ..client.discovery import SOCKET_NAME
+from ..config.home import Home
+from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
+from ..trainer.retry import TRANSIENT
+from ..trainer.transport.channel import Channel, NoChannelError
+from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
+from .daemon import DaemonSupervisor
+from .processes import Processes
+
+_log: Final = structlog.get_logger(__name__)
+
+HEAD_S: Final = 60.0
+"""How long a job that starts waits for its head."""
+_POLL_S: Final = 0.1
+_ASK_EVERY_S: Final = 1.0
+_PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
+
+class StrandedError(DaemonError):
+    """The node stops although it may have the only copy of a version's part."""
+
+    exit = Exit.TIMEOUT
+
+
+@dataclass(frozen=True)
+class Seat:
+    """A task's hold on a home. A job's first task on a node owns the home and runs its daemon, and others are guests.
+
+    The owner locks `owner`, which names the job. Each guest has a shared lock on `guests`.
+    """
+
+    home: Home
+    is_owner: bool
+    owner: IO[str]
+    guests: IO[str]
+
+
+@contextlib.contextmanager
+def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]) -> Iterator[Seat]:
+    """Hold the job's home in `folder`, or else the first free one whose name begins with `name`. Raises HomeError."""
+    with contextlib.ExitStack() as files:
+
+        def seat(number: int, *, is_owner: bool) -> Seat:
+            owner, guests = ((folder / f"{name}-{number}.{kind}").open("a+") for kind in ("owner", "guests"))
+            owner.seek(0)
+            return Seat(Home.at(folder / f"{name}-{number}"), is_owner, *map(files.enter_context, (owner, guests)))
+
+        def choose() -> Seat:
+            for number in range(len(list(folder.glob(f"{name}-*.owner")))):
+                each = seat(number, is_owner=False)
+                if _is_held(each.owner) and each.owner.read() == job and _lock(each.guests, fcntl.LOCK_SH):
+                    return each
+            seats = (seat(number, is_owner=True) for number in itertools.count())
+            each = next(
+                each for each in seats if not (_is_held(each.owner) or _is_held(each.guests)) and is_usable(each.home)
+            )
+            fcntl.flock(each.owner, fcntl.LOCK_EX)
+            each.owner.truncate(0)
+            print(job, end="", file=each.owner, flush=True)
+            return each
+
+        try:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if folder.stat().st_uid != os.geteuid() or folder.lstat().st_uid not in (0, os.geteuid()):
+                raise HomeError(f"{folder}: belongs to another user; choose another --dir")
+            with (folder / f"{name}.lock").open("a") as choosing:
+                fcntl.flock(choosing, fcntl.LOCK_EX)
+                chosen = choose()
+        except OSError as error:
+            raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
+        yield chosen
+
+
+def _lock(file: IO[str], kind: int) -> bool:
+    try:
+        fcntl.flock(file, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _is_held(file: IO[str]) -> bool:
+    is_free = _lock(file, fcntl.LOCK_EX)
+    fcntl.flock(file, fcntl.LOCK_UN)
+    return not is_free
+
+
+class Training:
+    """One task of a job. Signals go to its command, so that the daemon outlasts a last publish."""
+
+    def __init__(self, seat: Seat, stream: str, command: Sequence[str], linger_s: float) -> None:
+        self._seat = seat
+        self._stream = stream
+        self._command = command
+        self._linger_s = linger_s
+        self._socket = seat.home.root / SOCKET_NAME
+        self._child: subprocess.Popen[bytes] | None = None
+        self._stopped_by = 0
+
+    async def run(self) -> int:
+        """Return the command's exit code. Raises DaemonError."""
+        for number in _PASSED_ON:
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                asyncio.get_running_loop().add_signal_handler(number, self._signalled, number)
+        if not self._seat.is_owner:
+            return await self._run_command()
+        async with AsyncClient(self._socket) as client, asyncio.TaskGroup() as tasks:
+            supervisor = DaemonSupervisor(Processes(), client, self._seat.home, self._stream, None, as_json=False)
+            daemon = tasks.create_task(supervisor.run())
+            code = await self._run_command()
+            while not (self._stopped_by or _lock(self._seat.guests, fcntl.LOCK_EX)):  # noqa: ASYNC110 - flock has no event
+                await asyncio.sleep(_POLL_S)
+            if self._child is not None and (problem := await self._hand_off()):
+                remedy = "keep a rollout host or a mirror running, or raise --linger"
+                if not code:
+                    raise StrandedError(f"{problem}; its chunks stay in {self._seat.home.root}", remedy=remedy)
+                _log.error(problem, home=str(self._seat.home.root), remedy=remedy)
+            daemon.cancel()
+        return code
+
+    def _signalled(self, number: int) -> None:
+        if self._child is None:
+            self._stopped_by = number
+        elif self._child.poll() is None:
+            if number != signal.SIGINT or not _is_in_foreground():  # a terminal sends Ctrl-C to the command too
+                self._child.send_signal(number)
+        elif number == signal.SIGINT:  # not SIGTERM, which schedulers repeat, and follow with SIGKILL
+            self._stopped_by = number
+
+    async def _run_command(self) -> int:
+        await self._until_entered()
+        if self._stopped_by:
+            return 128 + self._stopped_by
+        own = {"HOME": self._seat.home.root, "SOCKET": self._socket, "STREAM": self._stream}
+        environment = os.environ | {f"PATCHSWARM_{name}": str(value) for name, value in own.items()}
+        environment.pop("PATCHSWARM_JOIN_TOKEN", None)
+        # Inherited descriptors stay open, because MPI launchers pass one.
+        self._child = subprocess.Popen(self._command, env=environment, close_fds=False)  # noqa: S603, ASYNC220
+        try:
+            while (code := self._child.poll()) is None:  # noqa: ASYNC110 - as in `Process.wait`
+                await asyncio.sleep(_POLL_S)
+        finally:
+            self._child.terminate()
+        return code if code >= 0 else 128 - code
+
+    async def _until_entered(self) -> None:
+        """Wait until the daemon runs and the head has numbered the job. Raises the head's refusal."""
+        answers_s = time.monotonic()
+        while not self._stopped_by:
+            try:
+                return await asyncio.to_thread(lambda: Channel(self._socket, self._stream, HEAD_S).close())
+            except NoChannelError:
+                if not self._seat.is_owner and not _is_held(self._seat.owner):
+                    raise UnreachableError(
+                        "the task that runs this node's daemon has ended", remedy="see its error"
+                    ) from None
+                answers_s = time.monotonic()
+                await asyncio.sleep(_POLL_S)
+            except TRANSIENT:
+                if time.monotonic() > answers_s + HEAD_S:
+                    raise
+                await asyncio.sleep(_ASK_EVERY_S)
+        return None
+
+    async def _hand_off(self) -> str:
+        """Wait until no version depends on this node. Return what may be lost if that does not happen in time."""
+
+        def ask() -> str:
+            try:
+                with Channel(self._socket, self._stream, HEAD_S, job=NO_JOB) as channel:
+                    version = channel.call(HandOff(), Stranded).version
+            except LocalError as error:
+                return f"the daemon cannot say whether the last version has left this node: {error.detail}"
+            return "" if version is None else f"only this node has its part of version {version} of {self._stream}"
+
+        until_s, told = time.monotonic() + self._linger_s, ""
+        while (problem := await asyncio.to_thread(ask)) and time.monotonic() < until_s and not self._stopped_by:
+            if problem != told:
+                _log.info("waiting before the daemon stops", reason=(told := problem))
+            await asyncio.sleep(_ASK_EVERY_S)
+        return problem
+
+
+def _is_in_foreground() -> bool:
+    with contextlib.suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False

@@ -1,0 +1,91 @@
+"""Publish a whole checkpoint as a job of one rank, without torch.
+
+A node with a publish token has neither a key nor a copy to make an ordinary publish with. Its daemon therefore plays
+this rank on its own tensor socket, for a directory or for the tensors of one process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import numpy as np
+
+from ....protocol.sharding.records import SignedPart
+from ....storage.checkpoint.reader import Source
+from ...client.schemas import PublishProgress, PublishResult
+from ..tensors.arrays import Reader
+from ..transport import messages
+from ..transport.channel import Channel
+from .group import RankGroup
+from .publisher import Weights, publish_parts
+from .sender import Sender, SendPlan
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class _Alone(RankGroup):
+    def __init__(self) -> None:
+        self.rank, self.size, self.root = 0, 1, 0
+
+    def phase(
+        self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R], shrink: Callable[[T], T] | None = None
+    ) -> R:
+        del doing, shrink
+        return decide([work()])
+
+
+class LoneRank:
+    """One publish of `source`, for the job of this name."""
+
+    def __init__(self, source: Source, job: str, progress: Callable[[PublishProgress], None]) -> None:
+        self._source = source
+        self._job = job
+        self._progress = progress
+        self._channel: Channel | None = None
+        self._aborted = threading.Event()
+
+    def abort(self) -> None:
+        """Make `publish` fail soon, from another thread."""
+        self._aborted.set()
+        if self._channel is not None:
+            self._channel.abort()
+
+    def publish(self, api_socket: Path, stream: str, label: str, version: int | None) -> PublishResult:
+        """Return when the head has signed the version. Raises LocalError, or StorageError for the source."""
+        layout, plan = self._source.layout, SendPlan.of_whole(self._source.layout)
+        with Channel(api_socket, stream, None, job=self._job) as channel:
+            self._channel = channel
+            if self._aborted.is_set():
+                channel.abort()
+            sender = Sender(channel, plan, Reader(), self._progress)
+
+            def show(joined: messages.Joined, _: bool) -> None:
+                self._fill(plan, sender.slots(joined.batches_at_once, is_encoded=False))
+
+            def send(joined: messages.Joined, start: messages.Start) -> list[int] | None:
+                self._fill(plan, sender.start(start, joined.batches_at_once))
+                return channel.receive(messages.Encoded).counts
+
+            def commit(parts: list[SignedPart], warnings: list[str]) -> PublishResult:
+                self._source.check_unchanged()
+                result = channel.call(messages.Commit(parts), messages.Done).result
+                return msgspec.structs.replace(result, warnings=warnings)
+
+            nodes, weights = [channel.welcome.node], Weights(layout.encode(), layout.size, plan.batches, show, send)
+            granted = channel.call(messages.Begin(weights.layout, label, nodes, version), messages.Granted)
+            return publish_parts(_Alone(), channel, granted, nodes, weights, commit)
+
+    def _fill(self, plan: SendPlan, slots: Iterator[memoryview]) -> None:
+        placed, room = list(self._source.layout.placed()), memoryview(b"")
+        for region, offset, size in (extent for batch in plan.batches for extent in batch):
+            room = room or next(slots)
+            self._source.read_into(
+                placed[region].file, placed[region].offset + offset, np.frombuffer(room[:size], np.uint8)
+            )
+            room = room[size:]
+        next(slots, None)
