@@ -192,6 +192,10 @@ class Doubt(msgspec.Struct, frozen=True, kw_only=True):
     last: tuple[int, int]
     at: float
     reason: str
+    tensors: tuple[str, ...] | None = None
+    """The only tensors that may be wrong, if those are known."""
+    files: tuple[str, ...] | None = None
+    """The same for the files that have no tensors."""
 
     def covers(self, epoch: int, version: int) -> bool:
         """Whether a version is in the range."""

@@ -336,9 +336,7 @@ class Node:
         )
         made.rebuilds.pending_share = None if storage.pending_share == "auto" else storage.pending_share
         self.replicas[stream] = made
-        upkeep = Scrubber(
-            made, self.driver.peers.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
-        )
+        upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)
         self.upkeeps[stream] = upkeep
         made.start()
         jobs = [

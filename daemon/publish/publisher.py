@@ -26,7 +26,7 @@ from ..replica.replica import Replica
 from .bases import remember_base
 from .context import PublishContext, signed
 from .restore_guard import wait_for_peers
-from .version_encoder import Draft, Published, VersionEncoder
+from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
@@ -98,30 +98,42 @@ class Publisher:
                     await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
                 replica = self._replica(stream)
-                await replica.gate.verified()
-                if self._before_publish is not None:
-                    await self._before_publish(stream)
-                async with replica.building_lock:
-                    parent = self._parent(stream, replica)
-                    checks, sums = self._noted(stream, parent)
-                    draft = Draft(
-                        stream,
-                        self._context.driver.swarm.gossip.streams[stream].epoch,
-                        number,
-                        label,
-                        secrets.token_bytes(16),
-                        secrets.token_bytes(32),
-                        source,
-                        parent,
-                        checks,
-                        streamed,
-                        sums,
-                    )
-                    making = VersionEncoder(
-                        self._context, draft, replica, key, progress, partial(self._make_way, stream)
-                    )
-                    made = await making.run(register_only=register_only)
-                    self._last[stream] = made.slot.manifest, made.checks, made.sums
+
+                async def attempt(*, may_repair: bool) -> Published:
+                    await replica.gate.verified()
+                    if self._before_publish is not None:
+                        await self._before_publish(stream)
+                    async with replica.building_lock:
+                        parent = self._parent(stream, replica)
+                        checks, sums = self._noted(stream, parent)
+                        draft = Draft(
+                            stream,
+                            self._context.driver.swarm.gossip.streams[stream].epoch,
+                            number,
+                            label,
+                            secrets.token_bytes(16),
+                            secrets.token_bytes(32),
+                            source,
+                            parent,
+                            checks,
+                            streamed,
+                            sums,
+                            may_repair=may_repair,
+                        )
+                        making = VersionEncoder(
+                            self._context, draft, replica, key, progress, partial(self._make_way, stream)
+                        )
+                        made = await making.run(register_only=register_only)
+                        self._last[stream] = made.slot.manifest, made.checks, made.sums
+                        return made
+
+                try:
+                    made = await attempt(may_repair=replica.repair_with is not None)
+                except RepairFirstError as error:
+                    assert replica.repair_with is not None
+                    await self._make_way(stream)
+                    await replica.repair_with(error.blocks)
+                    made = await attempt(may_repair=False)
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
                 remember_base(self._context.catalog, made.slot.manifest, directory, made.slot.layout)

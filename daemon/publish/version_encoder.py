@@ -39,9 +39,11 @@ from ...storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
     NotACheckpointError,
+    NotRetainedError,
     SlotDamagedError,
     SlotsBusyError,
 )
+from ...storage.patch.damage import damage_in_blocks
 from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder, batch_bytes
 from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
@@ -52,6 +54,7 @@ from ...storage.slots.writer import SlotWriter
 from ...storage.verify import block_digests
 from ..replica.building.patch_reader import read_digests, read_sums
 from ..replica.replica import Replica
+from ..replica.upkeep.scrubber import REPAIR_BLOCKS
 from ..runtime.threads import finish, hand_over, owned
 from .announcement import Announcer
 from .chunk_sizing import MAX_SNAPSHOT_BYTES, MIN_CHUNK_BYTES, plan_sizes
@@ -62,6 +65,20 @@ _log: Final = structlog.get_logger(__name__)
 
 FIRST_PATCH_SHARE: Final = 1 / 150
 """Guess of a step's patch over the full size, before any step has been measured."""
+
+_REPAIR_S: Final = 30.0
+"""How long a publish waits for the right bytes of its parent's damaged blocks."""
+
+
+class RepairFirstError(SlotDamagedError):
+    """A publish was aborted so that its parent can be repaired with `blocks`.
+
+    A damaged block would be sent in full. Such a step gives no relative delta, so every host would rebuild its files.
+    """
+
+    def __init__(self, blocks: dict[int, bytes]) -> None:
+        super().__init__(f"{len(blocks)} blocks of the parent are damaged: repairing them and encoding again")
+        self.blocks = blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +100,8 @@ class Draft:
     parent_checks: bytes
     streamed: bool
     parent_sums: bytes = b""
+    may_repair: bool = False
+    """Whether the publish may end with RepairFirstError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +261,7 @@ class VersionEncoder:
                     found = await finish(asyncio.to_thread(diff.run), diff.stop.set)
                 finally:
                     pages.close()
+            await self._prefer_repair(found.distrusted)
             if not self._draft.streamed:
                 self._announce(opening)
             pages.flush()
@@ -257,17 +277,28 @@ class VersionEncoder:
             await finish(asyncio.to_thread(building.abort))
             _log.warning("publish aborted", stream=draft.stream, version=draft.version, reason=str(error))
             raise
-        if found.distrusted_blocks:
+        if found.distrusted and draft.parent is not None:
+            damage = damage_in_blocks(draft.parent.layout, found.distrusted)
             _log.error("blocks of the parent were damaged and sent in full", blocks=found.distrusted_blocks)
             if building.keep_old:
-                building.mismatched = True
-            elif draft.parent is not None:
+                building.note_mismatch(damage)
+            else:
                 self._replica.slots.auditor.suspect(
-                    draft.parent, "some of its blocks were wrong when a patch was encoded"
+                    draft.parent, "some of its blocks were wrong when a patch was encoded", damage
                 )
         if found.mended_jobs:
             _log.error("the standby slot was damaged and restored from the parent", runs=found.mended_jobs)
         return building, found
+
+    async def _prefer_repair(self, bad: list[int]) -> None:
+        """Raise RepairFirstError if the right bytes of these blocks of the parent can be had."""
+        parent, got = self._draft.parent, dict[int, bytes]()
+        if not (parent and self._known and self._draft.may_repair and 0 < len(bad) <= REPAIR_BLOCKS):
+            return
+        with contextlib.suppress(NotRetainedError, TimeoutError):
+            async with asyncio.timeout(_REPAIR_S):
+                if not await self._replica.reader.blocks(parent.manifest, bad, lambda n, b: got.update({n: bytes(b)})):
+                    raise RepairFirstError(got)
 
     async def _begin(self, source: Slot | None) -> tuple[Parent | None, SlotWriter]:
         """Return the parent and a slot to build in, taking one from background work if necessary."""

@@ -19,6 +19,7 @@ from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...storage.errors import SlotGoneError, StorageError
 from ...storage.files import Files
+from ...storage.patch.damage import damage_in_blocks
 from ...storage.slots.disk.state import BACKUP_NAME
 from ...storage.slots.disk.undo import UndoReader
 from ...storage.slots.manager import Slot
@@ -124,7 +125,9 @@ def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
     if digest(data) == expected:
         return data
     if slot in reading.replica.slots.slots():  # no update is writing to it
-        reading.replica.slots.auditor.suspect(slot, f"block {block} was wrong when a peer asked for it")
+        reading.replica.slots.auditor.suspect(
+            slot, f"block {block} was wrong when a peer asked for it", damage_in_blocks(slot.layout, [block])
+        )
         return None
     undo = reading.undo = reading.undo or UndoReader(slot.path, Files())
     data = undo.restore(file, offset, data)

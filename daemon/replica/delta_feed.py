@@ -22,7 +22,7 @@ from ...protocol.bitmap import iterate
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.slots.change_log import Changes
-from ...storage.slots.doubts import Order
+from ...storage.slots.doubts import ANYWHERE, IN_WEIGHTS, Damage, Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..runtime.threads import finish
 from .building.builder import EarlyBuild
@@ -131,13 +131,14 @@ class DeltaFeed:
         for patch in route:
             self._handed_out.pop(patch.attempt, None)
 
-    def doubt_failed(self, route: Sequence[Transition], version: int) -> None:
+    def doubt_failed(self, route: Sequence[Transition], version: int, damage: Damage = ANYWHERE) -> None:
         """Cast a doubt on the deltas from a chain whose build of `version` failed its check."""
         unchecked = [patch.order for patch in route if patch.order > self._slots.mark.highest()]
-        self._slots.exposure.doubt_deltas(unchecked, f"an attempt to build version {version} failed its check")
+        why = f"an attempt to build version {version} failed its check"
+        self._slots.exposure.doubt_deltas(unchecked, why, damage)
 
     def doubt_bypassed(self, slot: Slot) -> None:
         """Cast a doubt on the deltas whose patches no build will check, now that `slot` is committed."""
         bypassed = [attempt for attempt, order in self._handed_out.items() if order <= slot.order]
         why = f"version {slot.version} was built without the patch that an earlier delta came from"
-        self._slots.exposure.doubt_deltas([self._handed_out.pop(attempt) for attempt in bypassed], why)
+        self._slots.exposure.doubt_deltas([self._handed_out.pop(attempt) for attempt in bypassed], why, IN_WEIGHTS)

@@ -155,7 +155,7 @@ class ReadGate:
             self._failures.report(
                 f"version {slot.version} does not match its signed hashes in {slot.path}: withdrawn for repair"
             )
-            await asyncio.to_thread(self._versions.withdraw, now)
+            await asyncio.to_thread(lambda: self._versions.withdraw(now, self._builder.damage_in(now, patch)))
             raise SlotGoneError(
                 f"version {slot.version} of {self._slots.stream} is damaged on this host and is being repaired"
             )

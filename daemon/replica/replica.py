@@ -24,7 +24,7 @@ work runs in threads, and a cancelled build keeps its lock until its thread has 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -46,6 +46,7 @@ from ...storage.errors import (
     SlotsBusyError,
     StorageError,
 )
+from ...storage.slots.doubts import IN_WEIGHTS
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
@@ -100,6 +101,8 @@ class Replica:
         self.building_lock = asyncio.Lock()
         self.rebuilt: Callable[[bytes], object] = lambda _manifest: None
         """Called on the event loop when a version is fully written, before it is verified and committed."""
+        self.repair_with: Callable[[Mapping[int, bytes]], Awaitable[object]] | None = None
+        """Has the scrubber check and repair the slots now, with some blocks that are at hand. Hold no lock."""
         self._driver = driver
         self._loop = asyncio.get_running_loop()
         self._chunks_stored = 0
@@ -130,7 +133,9 @@ class Replica:
             failures,
             rebuilds,
         )
-        self._fault_check = FaultCheck(slots, self.metadata, versions.withdraw, partial(driver.mark_bad, stream))
+        self._fault_check = FaultCheck(
+            slots, self.metadata, versions.withdraw, partial(driver.mark_bad, stream), self.withdraw_blocks
+        )
 
     def current(self) -> Slot | None:
         """Return the slot of the newest committed version, if it has one that may be served."""
@@ -151,6 +156,16 @@ class Replica:
         async with self.building_lock:
             await finish(asyncio.to_thread(self.builder.early.roll_back))
             yield
+
+    async def withdraw_blocks(self, slot: Slot, bad: Sequence[int]) -> Slot:
+        """Stop serving a slot with these wrong blocks. A doubt that this casts says what is wrong in them."""
+        patch = self._driver.view.transition_to(self.stream, slot.manifest)
+        return await asyncio.to_thread(lambda: self.versions.withdraw(slot, self.builder.damage_in(slot, patch, bad)))
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether neither a peer nor a local base could replace a slot now."""
+        return not (self.base.is_open or self.base.source or any(self._driver.swarm.connected()))
 
     # -- events from the swarm ------------------------------------------------------------------------------
 
@@ -286,8 +301,9 @@ class Replica:
         except NoSpaceError:
             self.rebuilds.lacked_space(len(route))
             raise
-        except (BaseMismatchError, ProofFailedError):
-            self.deltas.doubt_failed(route, manifest.version)
+        except (BaseMismatchError, ProofFailedError) as error:
+            damage = self.builder.damage if isinstance(error, ProofFailedError) else IN_WEIGHTS
+            self.deltas.doubt_failed(route, manifest.version, damage)
             await self._fault_check.judge(route[0].source, self.builder.applying)
             raise
         except SlotDamagedError:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable
 
 from ...protocol.wire.manifest import Head, Transition
+from ...storage.slots.doubts import ANYWHERE, Damage
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from .building.local_base import LocalBase
@@ -143,10 +144,10 @@ class HeldVersions:
         self._driver.rescan(self._slots.stream)
         self.notify()
 
-    def withdraw(self, slot: Slot) -> Slot:
+    def withdraw(self, slot: Slot, damage: Damage = ANYWHERE) -> Slot:
         """Stop serving a damaged slot, and cut its readers off. Called in a thread."""
         try:
-            return self._slots.withdraw(slot)
+            return self._slots.withdraw(slot, damage)
         finally:
             self._loop.call_soon_threadsafe(self._cut_off, slot.manifest)
 

@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -48,6 +48,7 @@ from ..replica.catch_up import PATIENCE_S
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
 from ..runtime.threads import finish as to_the_end
+from .delta_sources import checked, rewritten_tensors
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -258,7 +259,7 @@ class DeltaCache:
             replica.rebuilds.catch_up.asked(begin.order, last.order, rest, size_bytes, replica.rebuilds.being_read())
             _check_doubts(replica, begin.order, begin.target != last.manifest, after_doubts)
             for patch in last.route:
-                doubt = replica.slots.doubts.covering(patch.order)
+                doubt = replica.slots.doubts.about_patch(patch.order)
                 if doubt is not None and patch.order > replica.slots.mark.highest():
                     raise LoadInFullError(f"the patch to version {patch.version} may be wrong: {doubt.reason}")
             try:
@@ -446,8 +447,11 @@ class DeltaCache:
         if end.slot is None:
             logged = [log.target for log in changes.logs if log.target] if changes else []
             replica.deltas.trust_until_built(end.route or logged)
+        signed = {
+            each.manifest: self._driver.view.transition_to(replica.stream, each.manifest) for each in (begin, end)
+        }
         try:
-            return await self._in_thread(replica, partial(_write, replica, begin, end, changes))
+            return await self._in_thread(replica, partial(_write, replica, begin, end, changes, signed))
         except (ChunkMissingError, ChunkCorruptError) as error:
             raise UnavailableError(
                 f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
@@ -518,46 +522,43 @@ def _words(replica: Replica, start: int, start_manifest: bytes, end: _End) -> di
 
 
 def _write(
-    replica: Replica, begin: Slot, end: _End, changes: Changes | None, check: Callable[[], None], folder: Path
+    replica: Replica,
+    begin: Slot,
+    end: _End,
+    changes: Changes | None,
+    signed: Mapping[bytes, Transition | None],
+    check: Callable[[], None],
+    folder: Path,
 ) -> IO[bytes]:
-    words = _words(replica, begin.version, begin.manifest, end)
-    threads, hold = replica.threads, partial(replica.slots.hold, expose=True)
-    with contextlib.ExitStack() as stack:
+    """Make an absolute delta. `signed` has a patch to each of its two versions, whose hashes check their slots."""
+    words, threads = _words(replica, begin.version, begin.manifest, end), replica.threads
+
+    def hold(slot: Slot, tensors: Collection[str] | None = None) -> MappedFiles:
+        return slots.enter_context(checked(replica, slot, signed[slot.manifest], tensors))
+
+    def write() -> IO[bytes]:
         if changes is not None and _is_logged(begin, end, changes):
-            last = next((stack.enter_context(hold(each)) for each in _slots_read(begin, end, changes)), None)
-            first = None
-            if _slot(replica, begin.version) == begin and replica.slots.leases.is_leased(begin):
+            first, last = None, next(map(hold, _slots_read(begin, end, changes)), None)
+            is_leased = _slot(replica, begin.version) == begin and replica.slots.leases.is_leased(begin)
+            if is_leased and signed[begin.manifest] and (rewritten := rewritten_tensors(changes)) != set():
                 with contextlib.suppress(SlotGoneError):
-                    first = stack.enter_context(hold(begin))
-            made = LoggedDelta(changes, first, last, threads).write(folder, words, check)
-            return _unless_cut_short(made, *filter(None, (first, last)))
-        old = stack.enter_context(hold(begin))
+                    first = hold(begin, None if last else rewritten)
+            return LoggedDelta(changes, first, last, threads).write(folder, words, check)
+        old = hold(begin)
         if end.slot is not None:
-            new = stack.enter_context(hold(end.slot))
+            new = hold(end.slot)
             tensors = common_tensors(old.layout, new.layout)
-            made = write_delta(tensors, _until(compare(tensors, old, new), check), folder, words, threads)
-            return _unless_cut_short(made, old, new)
+            return write_delta(tensors, _until(compare(tensors, old, new), check), folder, words, threads)
         legs = [Leg(read_layout(replica.store, leg), chunk_readers(replica.store, leg)) for leg in end.route]
         tensors = common_tensors(old.layout, legs[-1].layout if legs else old.layout)
-        _log.info(
-            "computing a delta from patches",
-            stream=replica.stream,
-            start=begin.version,
-            end=end.version,
-            legs=len(legs),
-        )
-        made = write_delta(tensors, _until(compose_legs(tensors, old, legs), check), folder, words, threads)
-        return _unless_cut_short(made, old)
+        versions = {"start": begin.version, "end": end.version}
+        _log.info("computing a delta from patches", stream=replica.stream, **versions, legs=len(legs))
+        return write_delta(tensors, _until(compose_legs(tensors, old, legs), check), folder, words, threads)
 
-
-def _unless_cut_short(made: IO[bytes], *read: MappedFiles) -> IO[bytes]:
-    """A delta, unless a file that it was made of was cut short meanwhile: zeros were read in its place then."""
-    try:
-        for files in read:
-            files.check()
-    except BaseException:
-        made.close()
-        raise
+    with contextlib.ExitStack() as unchecked:
+        with contextlib.ExitStack() as slots:
+            made = unchecked.enter_context(write())
+        unchecked.pop_all()
     return made
 
 

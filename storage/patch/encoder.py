@@ -31,7 +31,8 @@ from ..chunk_store import ChunkStore
 from ..errors import StorageError
 from ..slots.writer import SlotWriter
 from .blocks import BlockPass, BlockReader, Run
-from .job import STRADDLE
+from .damage import damage_in_blocks
+from .job import DAMAGED, STRADDLE
 from .scratch import Scratch
 from .sources import NewBytes, Parent, c_function
 
@@ -88,6 +89,8 @@ class DiffResult:
     """Approximate patch bytes by file number."""
     sums: bytes = b""
     """The element sums of the new version, if the pass wrote it to a slot."""
+    distrusted: list[int] = field(default_factory=list)
+    """The numbers of the `distrusted_blocks`."""
 
 
 class PatchEncoder:
@@ -167,6 +170,7 @@ class PatchEncoder:
             result.sums = self._pass.sums.finish(self._building.mapped, shared.digests, self._threads)
         result.elements = self._pass.elements
         result.distrusted_blocks = self._pass.broken_blocks
+        result.distrusted = (shared.states == DAMAGED).nonzero()[0].tolist()
         result.chunks.sort(key=lambda made: made.ordinal)
         return result
 
@@ -248,7 +252,9 @@ class PatchEncoder:
                 return
             if repaired or self._building is None or self._building.keep_old:
                 break
-            self._building.mismatched = True
+            if applied:
+                bad = [each for each in blocks if self._pass.first_wrong(range(each, each + 1), into) is not None]
+                self._building.note_mismatch(damage_in_blocks(self._source.layout, bad))
             for region, offset, old in self._pass.old_pieces(blocks):
                 into.fill(region, offset, old)
             with self._lock:

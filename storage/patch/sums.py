@@ -6,6 +6,7 @@ entries: each intersection of a block and a region has a partial sum of its own,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -99,6 +100,18 @@ def digests_and_sums(files: MappedFiles, threads: int) -> tuple[bytes, bytes]:
     every_block = np.arange(len(block_table(files.layout)))
     digests, sums = _read(files, every_block, *files.layout.derived(_Regions).pieces(), threads)
     return digests.tobytes(), sums.astype(_SUM, copy=False).tobytes()
+
+
+def tensor_blocks(layout: Layout) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the block and the region of each intersection of a block and a tensor."""
+    return layout.derived(_Regions).pieces()
+
+
+def sums_of(files: MappedFiles, numbers: Sequence[int], threads: int) -> NDArray[np.uint64]:
+    """Return a table with the sums of the tensors that have these region numbers. Raises SlotDamagedError."""
+    regions = files.layout.derived(_Regions)
+    blocks, owners = regions.pieces(np.isin(np.arange(len(regions.kinds)), numbers))
+    return _read(files, np.unique(blocks), blocks, owners, threads)[1]
 
 
 def _read(

@@ -10,6 +10,7 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 import weakref
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -29,6 +30,7 @@ from ..memory_map import map_array, shows_zeros
 from .table import Slot
 
 MAX_STEPS: Final = 8
+_MAX_KEPT_STEPS: Final = 512
 MIN_BUDGET_BYTES: Final = 16 << 20
 _MODEL_SHARE: Final = 8
 _FREE_SPACE_SHARE: Final = 4
@@ -110,6 +112,10 @@ class ChangeLog:
         counts = np.array([len(entry.segments) for entry in self._entries], np.int64)
         numbers, before = np.repeat(np.arange(len(counts)), counts), np.cumsum(rows[:, 2]) - rows[:, 2]
         return np.column_stack((rows, numbers, before - before[(np.cumsum(counts) - counts)[numbers]]))
+
+    def dense_regions(self) -> set[int]:
+        """Return the regions in which it lists whole ranges, whether or not each element has changed."""
+        return {region for entry in self._entries if entry.arrays == 1 for region in entry.segments[:, 0].tolist()}
 
     def batch(self, number: int) -> Batch:
         """Return one entry, as views of the file. Raises LoadInFullError if that is damaged."""
@@ -204,6 +210,13 @@ class Changes:
     target: bytes
     logs: tuple[ChangeLog, ...]
 
+    def until(self, target: bytes) -> Changes | None:
+        """Return these changes up to a manifest that they end at or pass through, or None."""
+        if self.target == target:
+            return self
+        ends = [log.target.target if log.target else None for log in self.logs]
+        return replace(self, target=target, logs=self.logs[: ends.index(target) + 1]) if target in ends else None
+
     def since(self, version: int) -> Changes | None:
         """Return these changes from a version that they start at or pass through, or None."""
         if self.source.version == version:
@@ -222,10 +235,13 @@ class ChangeHistory:
 
     def __init__(self) -> None:
         self._steps: tuple[Changes, ...] = ()
+        self.behind_until_s = 0.0
+        """Until this monotonic time, a reader catches up in stages, and MAX_STEPS does not apply."""
 
     def add(self, step: Changes) -> None:
         """Keep a commit's changes, and forget the oldest ones beyond MAX_STEPS or the space budget."""
-        steps = (*self._steps, step)[-MAX_STEPS:]
+        most = _MAX_KEPT_STEPS if time.monotonic() < self.behind_until_s else MAX_STEPS
+        steps = (*self._steps, step)[-most:]
         while sum(log.size_bytes for each in steps for log in each.logs) > budget_bytes(step.logs[-1].layout):
             steps = steps[1:]
         self._steps = steps
@@ -237,8 +253,8 @@ class ChangeHistory:
     def since(self, version: int, target: bytes) -> Changes | None:
         """Return all changes from `version` to the manifest `target`, or None if some are not kept."""
         found: list[Changes] = []
-        for step in reversed(self._steps):
-            if step.target == (found[0].source.manifest if found else target):
+        for commit in reversed(self._steps):
+            if step := commit.until(found[0].source.manifest if found else target):
                 part = step.since(version)
                 found.insert(0, part or step)
                 if part is not None:

@@ -22,7 +22,7 @@ from ..files import Files, make_folders
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .disk.directories import Directory
 from .disk.state import Phase, write_layout
-from .doubts import Exposure
+from .doubts import ANYWHERE, Damage, Exposure
 from .inventory import Inventory, Slot, shown
 
 
@@ -53,13 +53,17 @@ class Auditor:
         """Mark one directory as suspect if another process has changed it."""
         if self._directories.audit(found):
             found.misread = found.is_ready and self._inventory.book.is_held(*found.order)
+            if found.misread:
+                self._exposure.save()
             self.on_modified(f"{found.path} was modified by another process")
 
     def check_after_read(self, found: Directory) -> None:
         """Note whether another process changed a directory while it was read. Later changes do not reach the reader."""
         if found in self._directories.all:
             self.check(found)
-            found.misread |= found.suspect
+            if found.suspect:
+                found.misread = True
+                self._exposure.save()
 
     def inspect(self, found: Directory) -> None:
         """Audit a slot and remove extra files from it. A slot whose extra files cannot be removed is dropped."""
@@ -78,11 +82,13 @@ class Auditor:
         if removed:
             self.on_modified(f"removed {len(removed)} unpublished entries from {found.path}, such as {removed[0]!r}")
 
-    def suspect(self, slot: Slot, reason: str) -> None:
-        """Have a slot verified that gave unexpected bytes, if a reader may have got them too."""
+    def suspect(self, slot: Slot, reason: str, damage: Damage = ANYWHERE) -> None:
+        """Have a slot verified and repaired that gave unexpected bytes."""
         with self._lock, suppress(SlotGoneError):
-            if (found := self._inventory.get(slot)).is_whole and self._exposure.has_spread(found):
-                found.suspect = found.misread = True
+            if (found := self._inventory.get(slot)).is_whole:
+                found.suspect, found.misread = True, self._exposure.has_spread(found)
+                self._exposure.suspected[found] = damage
+                self._exposure.save()
                 self.on_modified(f"{found.path} is being verified: {reason}")
 
     def forget_vanished(self) -> list[Slot]:

@@ -5,15 +5,19 @@ finding is kept as a *doubt* over a range of versions. Weights of those versions
 loaded after the finding, and neither can anything that a delta makes of them. The range reaches to the newest version
 that the host has handed out, so weights of a later version never descend from the wrong bytes.
 
+Invariant: a restart loses no finding. One that is not explained yet is kept in the catalog too. While the catalog
+cannot be written, the stream's folder has the sticky bit, which needs no space, and a start then doubts everything.
+
 Locking: `DoubtLog` has a lock of its own, which is taken after the stream's slot lock and before the catalog's.
 """
 
 from __future__ import annotations
 
 import secrets
+import stat
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -21,7 +25,8 @@ import msgspec
 
 from ..catalog.database import Catalog
 from ..errors import StorageError
-from .disk.directories import Directory
+from ..files import Files, mode_of
+from .disk.directories import Directories, Directory
 
 Order = tuple[int, int]
 """(epoch, version)."""
@@ -29,8 +34,37 @@ Order = tuple[int, int]
 MAX_DOUBTS: Final = 8
 """Beyond this number, the two oldest doubts become one that covers both."""
 
+MAX_NAMED: Final = 64
+"""A finding names at most this many tensors, and as many files."""
 
-class Doubt(msgspec.Struct, frozen=True, kw_only=True):
+
+class Damage(msgspec.Struct, frozen=True):
+    """The tensors that may be wrong, and the paths of such files without tensors. None stands for any."""
+
+    tensors: tuple[str, ...] | None = None
+    files: tuple[str, ...] | None = None
+
+    @staticmethod
+    def of(tensors: Iterable[str], files: Iterable[str]) -> Damage:
+        """Name these, unless they are too many."""
+        return Damage(_union(tensors), _union(files))
+
+    def joined(self, other: Damage | None) -> Damage:
+        """Return what is wrong according to either."""
+        other = other or self
+        return Damage(_union(self.tensors, other.tensors), _union(self.files, other.files))
+
+
+ANYWHERE: Final = Damage()
+IN_WEIGHTS: Final = Damage(None, ())
+
+
+def _union(*lists: Iterable[str] | None) -> tuple[str, ...] | None:
+    names = {name for each in lists for name in each or ()}
+    return None if None in lists or len(names) > MAX_NAMED else tuple(sorted(names))
+
+
+class Doubt(Damage, frozen=True, kw_only=True):
     """Versions `first` to `last`, each an (epoch, version), were in doubt from the Unix time `at` on."""
 
     id: str
@@ -51,35 +85,48 @@ class DoubtLog:
         self._key = f"doubts/{stream}"
         self._catalog = catalog
         self._lock = threading.Lock()
-        self._unsaved = False
+        self.is_saved = True
         self.all = msgspec.json.decode(catalog.get(self._key) or b"[]", type=tuple[Doubt, ...])
         """Replaced by another tuple at each new doubt."""
         self.on_added: Callable[[Doubt], object] = lambda _doubt: None
         """Called from any thread."""
 
-    def add(self, first: Order, last: Order, reason: str) -> None:
+    def add(self, first: Order, last: Order, reason: str, damage: Damage = ANYWHERE) -> None:
         """Record a finding. It holds in memory if the catalog cannot be written."""
+        name, now = secrets.token_hex(8), time.time()
+        added = Doubt(damage.tensors, damage.files, id=name, first=first, last=last, at=now, reason=reason)
         with self._lock:
-            doubts = [*self.all, Doubt(id=secrets.token_hex(8), first=first, last=last, at=time.time(), reason=reason)]
+            doubts = [*self.all, added]
             if len(doubts) > MAX_DOUBTS:  # a reader that knows the second has also seen the first
                 old, new = doubts[:2]
-                doubts[:2] = [
-                    msgspec.structs.replace(new, first=min(old.first, new.first), last=max(old.last, new.last))
-                ]
-            self.all, self._unsaved = tuple(doubts), True
+                first, last, both = min(old.first, new.first), max(old.last, new.last), old.joined(new)
+                doubts[:2] = [msgspec.structs.replace(new, first=first, last=last, **msgspec.structs.asdict(both))]
+            self.all, self.is_saved = tuple(doubts), False
         self.save()
         self.on_added(doubts[-1])
 
     def save(self) -> None:
         """Write the doubts to the catalog if it lacks any, and if it can be written."""
         with self._lock, suppress(StorageError):
-            if self._unsaved:
+            if not self.is_saved:
                 self._catalog.put(self._key, msgspec.json.encode(self.all))
-                self._unsaved = False
+                self.is_saved = True
 
     def covering(self, order: Order, after: Collection[str] = ()) -> Doubt | None:
         """Return a doubt about a version, unless its weights were loaded `after` the doubts with these IDs."""
         return next((each for each in self.all if each.covers(order) and each.id not in after), None)
+
+    def about_patch(self, order: Order) -> Doubt | None:
+        """Return a doubt about the patch to a version. Those that a damaged slot casts have no first version."""
+        return next((each for each in self.all if each.covers(order) and each.first != (0, 0)), None)
+
+
+class _Findings(msgspec.Struct, frozen=True):
+    """The findings that have cast no doubt yet."""
+
+    mismatch: Damage | None = None
+    suspects: tuple[tuple[bytes, bool, Damage], ...] = ()
+    """For each slot that must be verified: its manifest, whether it is `misread`, and what was found."""
 
 
 class Exposure:
@@ -89,21 +136,78 @@ class Exposure:
     `highest()` returns the highest version that was ever committed here.
     """
 
-    def __init__(self, doubts: DoubtLog, highest: Callable[[], Order]) -> None:
+    def __init__(
+        self,
+        stream: str,
+        doubts: DoubtLog,
+        highest: Callable[[], Order],
+        directories: Directories,
+        catalog: Catalog,
+        files: Files,
+    ) -> None:
+        self._key = f"findings/{stream}"
         self._doubts = doubts
         self._highest = highest
+        self._directories = directories
+        self._catalog = catalog
+        self._files = files
         self._ahead: Order = (0, 0)  # the highest version that a delta may have led to
-        self.mismatch_unexplained = False
-        """A build failed in an exposed spare, and its patch may not be the cause."""
+        self._saved = _Findings()
+        self._is_flagged = False
+        self._has_lost = False  # a finding of an earlier process, which cannot be verified any more
+        self.suspected: dict[Directory, Damage] = {}
+        """What was found in slots that await their verification."""
+        self.mismatch: Damage | None = None
+        """What a build has found wrong in an exposed spare, whose rollback repairs it. The patch may be the cause."""
+
+    def restore(self) -> None:
+        """Take over the findings of an earlier process, after the directories were opened."""
+        self._saved = msgspec.json.decode(self._catalog.get(self._key) or b"{}", type=_Findings)
+        self._has_lost = self._is_flagged = bool(mode_of(self._files, self._directories.root) & stat.S_ISVTX)
+        self.mismatch = self._saved.mismatch
+        for each in self._directories.all:
+            each.suspect |= self._has_lost
+        for manifest, misread, damage in self._saved.suspects:
+            found = [each for each in self._directories.all if each.is_ready and each.state.manifest == manifest]
+            self._has_lost |= misread and not found
+            for each in found:
+                each.suspect, each.misread, self.suspected[each] = True, each.misread or misread, damage
+
+    def doubt_lost(self) -> None:
+        """Cast the doubt for what a restart has lost. `restore` is too early to know how far deltas have led."""
+        if self._has_lost:
+            self._has_lost = False
+            self._doubts.add((0, 0), max(self._highest(), self._ahead), "wrong bytes were found before a restart")
+
+    def save(self) -> None:
+        """Make the doubts and the other findings outlast the process. This writes only if they have changed."""
+        waiting = [each for each in self._directories.all if each.suspect and (each.misread or each in self.suspected)]
+        self.suspected = {each: self.suspected.get(each, ANYWHERE) for each in waiting}
+        suspects = tuple((each.state.manifest, each.misread, damage) for each, damage in self.suspected.items())
+        findings = _Findings(self.mismatch, suspects)
+        self._doubts.save()
+        with suppress(StorageError):
+            if findings != self._saved and self._doubts.is_saved and not self._has_lost:
+                self._catalog.put(self._key, msgspec.json.encode(findings))
+                self._saved = findings
+        self._flag(is_due=self._has_lost or findings != self._saved or not self._doubts.is_saved)
+
+    def _flag(self, *, is_due: bool) -> None:
+        with suppress(OSError):
+            if is_due != self._is_flagged:
+                mode = stat.S_IMODE(self._files.lstat(self._directories.root).st_mode) & ~stat.S_ISVTX
+                self._files.chmod(self._directories.root, mode | stat.S_ISVTX * is_due)
+                self._is_flagged = is_due
 
     def handing_out(self, order: Order) -> None:
         """Note that readers may get a delta to a version, so that later doubts reach that far."""
         self._ahead = max(self._ahead, order)
 
-    def doubt_deltas(self, orders: Collection[Order], reason: str) -> None:
+    def doubt_deltas(self, orders: Collection[Order], reason: str, damage: Damage = ANYWHERE) -> None:
         """Cast a doubt on the deltas to these versions, and on those that followed them."""
-        if new := [order for order in orders if not self._doubts.covering(order)]:
-            self._doubts.add(min(new), max(*new, self._ahead), reason)
+        if new := [order for order in orders if not self._doubts.about_patch(order)]:
+            self._doubts.add(min(new), max(*new, self._ahead), reason, damage)
+            self._flag(is_due=self._is_flagged or not self._doubts.is_saved)
 
     def has_spread(self, found: Directory) -> bool:
         """Whether wrong bytes in a directory may have reached a reader.
@@ -113,7 +217,9 @@ class Exposure:
         unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
         return found.exposed or (unhashed and self._ahead > (0, 0))
 
-    def doubt_all(self, found: Directory, reason: str) -> None:
+    def doubt_all(self, found: Directory, reason: str, damage: Damage = ANYWHERE) -> None:
         """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
-        found.exposed = found.misread = self.mismatch_unexplained = False
-        self._doubts.add((0, 0), max(self._highest(), self._ahead), reason)
+        found.exposed = found.misread = False
+        self._doubts.add((0, 0), max(self._highest(), self._ahead), reason, damage.joined(self.mismatch))
+        self.mismatch = None
+        self.save()

@@ -24,7 +24,7 @@ from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, NotNewerError, SlotGoneError, SlotsBusyError
 from .disk.directories import Directories, Directory
 from .disk.state import Phase
-from .doubts import Exposure, Order
+from .doubts import ANYWHERE, Exposure, Order
 from .leases import LeaseBook
 
 
@@ -301,7 +301,7 @@ class Inventory:
         """Move a directory to the trash and void its leases, whoever holds it."""
         if found.misread and found not in self.directories.vanished():
             reason = f"{found.path} may have had wrong bytes, and was dropped before it was verified"
-            self._exposure.doubt_all(found, reason)
+            self._exposure.doubt_all(found, reason, self._exposure.suspected.get(found, ANYWHERE))
         if found.is_ready:
             self.book.slot_gone(*found.order)
         self.directories.drop(found)

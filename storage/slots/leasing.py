@@ -21,7 +21,7 @@ from ..errors import NoSpaceError, SlotGoneError, SlotUnhashedError
 from ..files import Files, mode_of
 from .checks import Auditor
 from .disk.directories import Directory
-from .doubts import DoubtLog
+from .doubts import Exposure
 from .inventory import HighWaterMark, Inventory, Slot
 from .leases import Held
 
@@ -53,7 +53,7 @@ class Leases:
         inventory: Inventory,
         auditor: Auditor,
         mark: HighWaterMark,
-        doubts: DoubtLog,
+        exposure: Exposure,
         catalog: Catalog,
         files: Files,
     ) -> None:
@@ -64,7 +64,7 @@ class Leases:
         self._book = inventory.book
         self._auditor = auditor
         self._mark = mark
-        self._doubts = doubts
+        self._exposure = exposure
         self._catalog = catalog
         self._files = files
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
@@ -158,7 +158,8 @@ class Leases:
             with suppress(NoSpaceError):
                 self._mark.raise_if_due()
             self._book.expire(now)
-            self._doubts.save()
+            self._exposure.doubt_lost()
+            self._exposure.save()
             self._flag_unsaved_leases()
             self._inventory.collect()
         self._directories.empty_trash()

@@ -30,6 +30,7 @@ from .disk.directories import Directory
 from .disk.journal import Journal
 from .disk.relayout import Plan, plan, reshape
 from .disk.state import JOURNAL_NAME, STATE_NAME, Phase
+from .doubts import ANYWHERE, Damage
 from .inventory import Slot, shown
 from .leasing import Lease
 from .table import SlotTable
@@ -78,12 +79,15 @@ class StreamSlots(SlotTable):
     def _overflow_path(self, folder: Path) -> Path:
         return folder / f".undo-{self.stream}"
 
-    def withdraw(self, slot: Slot) -> Slot:
-        """Stop serving a damaged slot and void its leases. The logs of recent steps go with it."""
+    def withdraw(self, slot: Slot, damage: Damage = ANYWHERE) -> Slot:
+        """Stop serving a damaged slot and void its leases.
+
+        The logs of recent steps stay only if a hash has confirmed each, and the damage has been located.
+        """
         with self._lock:
-            if not slot.twin:
+            if not slot.twin and (self.leases.hash_on_read or damage == ANYWHERE):
                 self.history.clear()
-            return super().withdraw(slot)
+            return super().withdraw(slot, damage)
 
     @property
     def is_updating_in_place(self) -> bool:
@@ -115,11 +119,14 @@ class StreamSlots(SlotTable):
             if self._building is None:
                 self._next.keep(0 if has_spare else version_bytes)
 
-    def begin(self, layout: Layout, source: Slot | ByteSource | None, *, exclusive: str = "") -> SlotWriter:
+    def begin(
+        self, layout: Layout, source: Slot | ByteSource | None, *, exclusive: str = "", blank: bool = False
+    ) -> SlotWriter:
         """Return a writer whose files have `layout` and hold the matching regions of `source`.
 
         A spare slot that already holds `source` is used as it is; otherwise one is filled by copying. A single slot is
         updated in place with an undo journal, and only the holder of the lease `exclusive` may be reading it.
+        With `blank`, the files are new, and the caller fills them from `source`, which it holds.
         Raises SlotsBusyError when every slot is in use, NoSpaceError, or SlotGoneError.
         """
         if self._directories.pending:
@@ -128,7 +135,9 @@ class StreamSlots(SlotTable):
             if self._building is not None or self._recovering:
                 raise SlotsBusyError(f"{self.stream} is building a version already: commit or abort it first")
             try:
-                fill, held = self._choose(layout, source, exclusive)
+                fill, held = (
+                    (self._choose_copy(layout, None, None), None) if blank else self._choose(layout, source, exclusive)
+                )
             except BaseException:
                 self._next.give_back()
                 raise
@@ -307,6 +316,14 @@ class StreamSlots(SlotTable):
             self._directories.give_back(found)
             raise
         self._under = found
+        if phase is not Phase.UNDO:  # an undo journal restores the damage too, for a verification to find
+            self._building.on_mismatch = partial(self._note_mismatch, found)
+
+    def _note_mismatch(self, spare: Directory, damage: Damage) -> None:
+        with self._lock:
+            if spare.exposed:
+                self.exposure.mismatch = damage.joined(self.exposure.mismatch)
+                self.exposure.save()
 
     def _check_exclusive(self, found: Directory, exclusive: str) -> None:
         others = [each for each in self._book.holders(*found.order) if each != exclusive]
@@ -386,8 +403,9 @@ class StreamSlots(SlotTable):
             proven=proven,
             withdrawn=False,
         )
-        if self.exposure.mismatch_unexplained or (building.mismatched and found.exposed):
-            self.exposure.doubt_all(found, f"the slot in which version {version} was built had wrong bytes before")
+        if damage := (building.damage if found.exposed else None) or self.exposure.mismatch:
+            reason = f"the slot in which version {version} was built had wrong bytes before"
+            self.exposure.doubt_all(found, reason, damage)
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):
             found.exposed = False
@@ -402,8 +420,6 @@ class StreamSlots(SlotTable):
             if self._building is not building or self._under is None:
                 return
             found = self._under
-            # Rolling a spare back may repair it. An undo journal restores the damage too, for a verification to find.
-            self.exposure.mismatch_unexplained |= building.mismatched and found.exposed and not building.keep_old
         try:
             self._give_back(found)
         except BaseException:
@@ -415,7 +431,8 @@ class StreamSlots(SlotTable):
     def blame_patch(self) -> None:
         """Note that the patch caused the last mismatch. Otherwise the next commit puts the spare's readers in doubt."""
         with self._lock:
-            self.exposure.mismatch_unexplained = False
+            self.exposure.mismatch = None
+            self.exposure.save()
 
     def recover(self) -> None:
         """Bring back the spare that was being written when the process ended. `begin` does it where nobody did.

@@ -27,7 +27,7 @@ from ..files import Files
 from .checks import Auditor, Verifier
 from .disk.directories import Directories
 from .disk.page_cache import drop_pages
-from .doubts import DoubtLog, Exposure
+from .doubts import ANYWHERE, Damage, DoubtLog, Exposure
 from .inventory import HighWaterMark, Inventory, shown
 from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import
 from .leases import LeaseBook
@@ -68,12 +68,12 @@ class SlotTable:
         self._book = LeaseBook(stream, catalog, self._directories.boot)
         self.doubts = DoubtLog(stream, catalog)
         self.mark = HighWaterMark(stream, catalog, self._directories, self._lock)
-        self.exposure = Exposure(self.doubts, self.mark.committed)
+        self.exposure = Exposure(stream, self.doubts, self.mark.committed, self._directories, catalog, files)
         self.inventory = Inventory(self._directories, self._book, self.mark, self.exposure, self._lock, count)
         self.auditor = Auditor(self.inventory, self.exposure, files)
         self.verifier = Verifier(self.inventory, self.auditor, files, self._threads)
         self.repairer = Repairer(self.inventory, files)
-        self.leases = Leases(stream, self.inventory, self.auditor, self.mark, self.doubts, catalog, files)
+        self.leases = Leases(stream, self.inventory, self.auditor, self.mark, self.exposure, catalog, files)
 
     @property
     def on_demand(self) -> bool:
@@ -98,6 +98,7 @@ class SlotTable:
             with suppress(StorageError):  # `Leases.expire` tries again
                 self.mark.raise_if_due()
             self.leases.restore()
+            self.exposure.restore()
             self.inventory.collect()
         self._directories.empty_trash()
 
@@ -157,11 +158,11 @@ class SlotTable:
             each.mapped.close()  # the kernel keeps pages that are mapped
             drop_pages(self._files, each.path, each.layout)
 
-    def withdraw(self, slot: Slot) -> Slot:
+    def withdraw(self, slot: Slot, damage: Damage = ANYWHERE) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""
         with self._lock:
             if self.exposure.has_spread(found := self.inventory.get(slot)):
-                self.exposure.doubt_all(found, f"{found.path} had wrong bytes")
+                self.exposure.doubt_all(found, f"{found.path} had wrong bytes", damage)
             try:
                 return self.inventory.restate(slot, proven=False, withdrawn=True)
             finally:

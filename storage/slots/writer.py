@@ -33,6 +33,7 @@ from .disk.page_cache import write_back
 from .disk.relayout import Plan, plan, reshape
 from .disk.state import JOURNAL_NAME
 from .disk.undo import UndoLog
+from .doubts import IN_WEIGHTS, Damage
 from .table import Slot
 from .write_watch import WriteWatch
 
@@ -135,8 +136,9 @@ class SlotWriter:
         self.keep_old = keep_old
         self.scanned = False
         """Whether some positions depended on all old values, so that only a hash shows that they were right."""
-        self.mismatched = False
-        """Whether the slot's old bytes, or the result, were not what a patch expected."""
+        self.damage: Damage | None = None
+        """Where the slot's old bytes, or the result, were not what a patch expected."""
+        self.on_mismatch: Callable[[Damage], object] = lambda _damage: None
         self.durable = False
         """Whether the files are written back before the commit."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
@@ -165,16 +167,14 @@ class SlotWriter:
         """The layout of the version in the making."""
         return self.mapped.layout
 
-    def apply(self, contents: bytes | memoryview, *, hashing: bool = False, log: Log | None = None) -> AppliedChunk:
+    def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
         """Apply a chunk in place. With `hashing`, hash each block as soon as it is complete and still in cache.
-
-        The changes go to `log` if it is given, and otherwise to the recorder.
 
         Raises CodecError or BaseMismatchError for a chunk that does not fit, and NoSpaceError when the journal cannot
         grow. After any failure only `abort` is allowed.
         """
         with self._working() as mapped:
-            return self._apply(mapped, contents, hashing=hashing, log=log)
+            return self._apply(mapped, contents, hashing=hashing)
 
     def try_apply(self, contents: bytes | memoryview) -> bool:
         """Like `apply`, but return False if the chunk was encoded against other bytes. `fill` can correct them."""
@@ -183,9 +183,15 @@ class SlotWriter:
                 self._apply(mapped, contents)
             except BaseMismatchError:
                 self.recorder.discard()
-                self.mismatched = True
+                self.note_mismatch(IN_WEIGHTS)
                 return False
             return True
+
+    def note_mismatch(self, damage: Damage) -> None:
+        """Record wrong bytes. Call it before they are corrected."""
+        with self._idle:
+            self.damage = damage.joined(self.damage)
+            self.on_mismatch(damage)
 
     def replay(self, record: Batch, *, logged: bool = False) -> None:
         """Apply changes that are already decoded, without checking the old values.
@@ -213,12 +219,10 @@ class SlotWriter:
             for number, digest in zip(blocks.tolist(), digests, strict=True):
                 self._settled.finished(number, digest.tobytes())
 
-    def _apply(
-        self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False, log: Log | None = None
-    ) -> AppliedChunk:
+    def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
-            self._write(mapped, batch, hashing=hashing, log=log or self.recorder.append)
+            self._write(mapped, batch, hashing=hashing, log=self.recorder.append)
             done.add(batch.kind, batch.size_bytes * 8 // BITS[batch.kind], batch.new.size, batch.records)
         return done
 
@@ -376,7 +380,8 @@ class SlotWriter:
             yield mapped
         except BaseException as error:
             self._broken = f"a chunk failed: {error}"
-            self.mismatched |= isinstance(error, BaseMismatchError)
+            if isinstance(error, BaseMismatchError):
+                self.note_mismatch(IN_WEIGHTS)
             raise
         finally:
             with self._idle:

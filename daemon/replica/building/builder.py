@@ -40,9 +40,11 @@ from ....storage.parallel import for_each
 from ....storage.patch.renumbering import Lineage
 from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes, budget_bytes
 from ....storage.slots.disk.relayout import plan
+from ....storage.slots.doubts import ANYWHERE, IN_WEIGHTS, Damage
 from ....storage.slots.manager import Slot, StreamSlots
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
+from .fault_check import find_damage
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
 from .single_pass import Pass, SinglePass, window_bytes
@@ -179,6 +181,8 @@ class VersionBuilder:
         self._step_hash: BlockHash = block_checksum
         self.applying: Transition | None = None
         """The patch that was applied last. After a BaseMismatchError, it is the one that failed."""
+        self.damage: Damage = ANYWHERE
+        """After a ProofFailedError, what differed from the signed version."""
 
     def rebuild(
         self,
@@ -234,6 +238,11 @@ class VersionBuilder:
 
         return self._slots.verifier.prove(slot, matches)
 
+    def damage_in(self, slot: Slot, patch: Transition | None, bad: Sequence[int] = ()) -> Damage:
+        """Do `find_damage` in a slot. It may run beside any other call. Raises SlotGoneError."""
+        with self._slots.hold(slot) as files:
+            return find_damage(self._store, patch, files, self._threads, bad) if patch else ANYWHERE
+
     def copy(self, base: BaseSource, manifest: Manifest) -> Slot:
         """Commit a copy of the local base, which is the version of `manifest`."""
         self.early.roll_back()
@@ -275,7 +284,7 @@ class VersionBuilder:
         if not self._is_rewritten(route, source, layout):
             return self._apply(passes, self._slots.begin(source.layout, source), 0, hashing=hashing)
         with self._slots.hold(source) if isinstance(source, Slot) else nullcontext(source) as origin:
-            return self._apply(passes, self._slots.begin(layout, None), 0, origin, hashing=hashing)
+            return self._apply(passes, self._slots.begin(layout, source, blank=True), 0, origin, hashing=hashing)
 
     def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:  # noqa: ARG002
         """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes."""
@@ -359,7 +368,8 @@ class VersionBuilder:
         if patch.kind is Route.STEP:
             self._step_hash = cheapest_hash(patch, self._step_hash)
         if not self._matches(patch, writer.hashes):
-            writer.mismatched = True
+            self.damage = find_damage(self._store, patch, writer.mapped, self._threads)
+            writer.note_mismatch(self.damage)
             raise ProofFailedError(
                 f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
             )
@@ -386,7 +396,7 @@ class VersionBuilder:
         except BaseMismatchError as error:
             _log.warning("standby slot is damaged", stream=behind.stream, version=behind.version, reason=str(error))
             with suppress(SlotGoneError):  # the abort may have dropped it
-                self._slots.withdraw(behind)
+                self._slots.withdraw(behind, IN_WEIGHTS)
         except (ChunkMissingError, ChunkCorruptError, SlotGoneError, LoadInFullError) as error:
             _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None

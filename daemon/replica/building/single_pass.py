@@ -29,6 +29,7 @@ from ....storage.patch.renumbering import Dropped, Lineage, Renumbered
 from ....storage.patch.spans import Numbers, runs
 from ....storage.slots.change_log import ChangeRecorder, budget_bytes
 from ....storage.slots.disk.relayout import CopyPiece, copy_pieces, matching_pieces
+from ....storage.slots.doubts import IN_WEIGHTS
 from ....storage.slots.partial_copy import first_blocks
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import ByteSource
@@ -142,7 +143,7 @@ class SinglePass:
                 self._writer.replay(self._memories[number].divide(batch), logged=True)
                 self._log(self._recorders[number], batch)
         except BaseMismatchError:
-            self._writer.mismatched = True
+            self._writer.note_mismatch(IN_WEIGHTS)
             raise
 
     def _log(self, recorder: ChangeRecorder, batch: Batch) -> None:

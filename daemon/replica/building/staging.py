@@ -27,6 +27,7 @@ from ....storage.patch.renumbering import Renumbered
 from ....storage.patch.spans import Numbers
 from ....storage.patch.tensor_delta import tensor_regions
 from ....storage.slots.change_log import ChangeLog, Changes, budget_bytes
+from ....storage.slots.doubts import IN_WEIGHTS
 from ....storage.slots.manager import Slot, StreamSlots
 from .patch_reader import Chunk, chunk_openers, chunk_readers, read_layout
 
@@ -135,7 +136,7 @@ class Staging:
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
-                self._slots.auditor.suspect(source, f"it does not fit the patch to version {of.version}")
+                self._slots.auditor.suspect(source, f"it does not fit the patch to version {of.version}", IN_WEIGHTS)
             self._refused = of.attempt
             self.clear()
             return None

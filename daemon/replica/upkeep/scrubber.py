@@ -1,7 +1,8 @@
 """Verify a stream's slots against their signed hashes, and repair them.
 
 A slot is verified after a reboot, after a change by another process, and when it has been idle for `verify_every_s`.
-A damaged version is withdrawn and repaired from the standby slot or from peers. Failing that, it is rebuilt.
+A damaged version is withdrawn, and its wrong blocks are made from the nearest copy at any version. It still counts as
+held meanwhile, so no snapshot or join starts. The newest slot is dropped only after peers have failed to help.
 
 Locking: the scrubber's lock admits one check at a time. A repair then takes the build lock; a check alone does not.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -21,6 +22,7 @@ import structlog
 from ....protocol.errors import ProtocolError
 from ....storage.errors import (
     NoSpaceError,
+    NotRetainedError,
     SlotDamagedError,
     SlotGoneError,
     SlotsBusyError,
@@ -28,7 +30,7 @@ from ....storage.errors import (
     VerifyStoppedError,
 )
 from ....storage.slots.manager import Slot
-from ...runtime.threads import in_thread
+from ...runtime.threads import finish, in_thread
 from ..replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
@@ -39,8 +41,11 @@ RETRY_S: Final = 5.0
 DIGESTS_WAIT_S: Final = 60.0
 """How long a slot that cannot be served waits for its digest table before it is dropped."""
 
-REPAIR_BLOCKS: Final = 16
-"""Blocks fetched from peers at a time, which bounds the memory of a repair."""
+REPAIR_TRIES: Final = 6
+"""How often the connected peers are asked for the blocks of the newest slot. They may be restarting or rebuilding."""
+
+REPAIR_BLOCKS: Final = 64
+"""Blocks made at a time, which bounds the memory of a repair."""
 
 FetchBlocks = Callable[[bytes, Sequence[int], bytes], Awaitable[dict[int, bytes]]]
 """Takes (manifest, block numbers, digest table) and returns the blocks that peers delivered."""
@@ -74,10 +79,10 @@ class Checking:
 class Scrubber:
     """Verifies and repairs one stream's slots. `run` is its task; everything runs on the event loop.
 
-    Routine checks take at most `share` of one thread's time.
+    Routine checks take at most `share` of one thread's time. `fetch` replaces the replica's reader.
     """
 
-    def __init__(self, replica: Replica, fetch: FetchBlocks, *, every_s: float, share: float) -> None:
+    def __init__(self, replica: Replica, fetch: FetchBlocks | None = None, *, every_s: float, share: float) -> None:
         self._replica = replica
         self._fetch = fetch
         self.set_pace(every_s=every_s, share=share)
@@ -85,6 +90,9 @@ class Scrubber:
         self._checked_s: dict[tuple[bytes, bool], float] = {}  # when each slot was written or last verified
         self._retry_s: dict[tuple[bytes, bool], float] = {}  # the next try for slots whose last check did not finish
         self._without_digests_s: dict[bytes, float] = {}
+        self._unrepaired: dict[tuple[bytes, bool], tuple[list[int], int]] = {}  # the wrong blocks, and the tries
+        self._at_hand: Mapping[int, bytes] = {}
+        replica.repair_with = self._repair_with
         self.checking: Checking | None = None
         """The running check, if it was requested or a slot cannot be served without it."""
 
@@ -124,6 +132,13 @@ class Scrubber:
             finally:
                 self.checking = None
 
+    async def _repair_with(self, blocks: Mapping[int, bytes]) -> None:
+        self._at_hand = blocks
+        try:
+            await self.check_all(repair=True)
+        finally:
+            self._at_hand = {}
+
     # -- what is due ----------------------------------------------------------------------------------------
 
     def _next(self) -> tuple[Slot | None, float]:
@@ -133,6 +148,7 @@ class Scrubber:
         # Commits check the slots of a busy stream, so only slots that stay unchanged become due.
         self._checked_s = {key: self._checked_s.get(key, time.monotonic()) for key in keys}
         self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key in keys}
+        self._unrepaired = {key: found for key, found in self._unrepaired.items() if key in keys}
         self._without_digests_s = {
             name: at_s for name, at_s in self._without_digests_s.items() if any(name == key[0] for key in keys)
         }
@@ -152,6 +168,7 @@ class Scrubber:
 
     def _passed(self, slot: Slot) -> None:
         self._retry_s.pop(_key(slot), None)
+        self._unrepaired.pop(_key(slot), None)
         self._checked_s[_key(slot)] = time.monotonic()
 
     # -- checking -------------------------------------------------------------------------------------------
@@ -181,9 +198,15 @@ class Scrubber:
         bad: list[int] = []
         try:
             digests = await self._replica.metadata.digests_of(slot.manifest)
+            if digests is None and (slot.suspect or slot.withdrawn) and not self._replica.is_cut_off:
+                with contextlib.suppress(NotRetainedError):
+                    _, digests = await self._replica.reader.metadata(slot.manifest)
             if digests is None:
                 return await self._without_digests(slot, blocks)
             self._later(slot, RETRY_S)
+            if repair and slot.withdrawn and (known := self._unrepaired.pop(_key(slot), None)):
+                bad, tries = known
+                return Checked(slot, blocks, len(bad), await self._repair(slot, bad, digests, tries))
             try:
                 bad = await self._verify(slot, digests, urgent=urgent)
             except SlotDamagedError as error:
@@ -240,7 +263,7 @@ class Scrubber:
         replica.failures.report(
             f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn for repair"
         )
-        damaged = await asyncio.to_thread(replica.versions.withdraw, slot)
+        damaged = await replica.withdraw_blocks(slot, bad)
         if not repair:
             self._later(slot, 0.0)
             return len(bad)
@@ -248,15 +271,19 @@ class Scrubber:
 
     # -- repairing ------------------------------------------------------------------------------------------
 
-    async def _repair(self, slot: Slot, bad: list[int], digests: bytes) -> int:
+    async def _repair(self, slot: Slot, bad: list[int], digests: bytes, tries: int = 0) -> int:
         replica = self._replica
         async with replica.exclusive():
             try:
-                left = await asyncio.to_thread(replica.slots.repairer.repair, slot, bad, digests)
-                left = await self._repair_from_peers(slot, left, digests)
+                left = await self._replace_blocks(slot, bad, digests)
             except NoSpaceError:  # for new inodes; dropping the slot frees enough to rebuild it
-                left = bad
+                left, tries = bad, REPAIR_TRIES
             left = left or await self._verify(slot, digests, urgent=True)
+            tries += not replica.is_cut_off
+            if left and tries < REPAIR_TRIES and (base := replica.pending.base()) and _key(base) == _key(slot):
+                self._unrepaired[_key(slot)] = left, tries
+                replica.failures.report(f"version {slot.version} has {len(left)} wrong blocks: asking peers again")
+                return len(left)
             if left:
                 # No source has the right bytes, so drop the slot. A patch chain then rebuilds the version.
                 await asyncio.to_thread(replica.slots.inventory.drop, slot)
@@ -275,13 +302,23 @@ class Scrubber:
         replica.versions.checked()
         return 0
 
-    async def _repair_from_peers(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
-        """Repair blocks with data from peers, and return those that remain wrong."""
-        for at in range(0, len(left), REPAIR_BLOCKS):
-            some = left[at : at + REPAIR_BLOCKS]
-            got = await self._fetch(slot.manifest, some, digests)
-            if missing := await asyncio.to_thread(self._replica.slots.repairer.repair, slot, some, digests, got.get):
-                return missing + left[at + REPAIR_BLOCKS :]
+    async def _replace_blocks(self, slot: Slot, bad: list[int], digests: bytes) -> list[int]:
+        """Write the right bytes into some blocks, and return those that remain wrong."""
+
+        def write(numbers: list[int], blocks: Mapping[int, bytes]) -> list[int]:
+            return self._replica.slots.repairer.repair(slot, numbers, digests, blocks.get)
+
+        left, got = await finish(asyncio.to_thread(write, bad, self._at_hand)), dict[int, bytes]()
+        async with self._replica.reader.reading(slot.manifest) as reading:
+            while left:
+                some, left = left[:REPAIR_BLOCKS], left[REPAIR_BLOCKS:]
+                got.clear()
+                if self._fetch is None:
+                    await reading.blocks(some, lambda number, data: got.update({number: bytes(data)}))
+                else:
+                    got.update(await self._fetch(slot.manifest, some, digests))
+                if missing := await finish(asyncio.to_thread(write, some, got)):
+                    return missing + left
         return []
 
 

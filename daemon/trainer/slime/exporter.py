@@ -15,18 +15,24 @@ import contextlib
 import os
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
 import msgspec
 
+from ....protocol.wire.file_digest import FileHasher
+from ....protocol.wire.layout import BLOCK_BYTES
 from ...client.client import Client
-from ...client.errors import LocalError, UnauthorizedError, UnknownVersionError
+from ...client.connection import read_json, stream_path
+from ...client.errors import LeaseGoneError, LocalError, UnauthorizedError, UnknownVersionError
 from ...client.lease import Lease
+from ...client.schemas import FileInfo, FileList
 from ...errors import BadInputError, InUseError, reason
 from ...runtime.file_lock import alone
 from .format import ChecksumName, Encoding, folder_name, number_of
+from .reader import THREADS
 from .writer import write_delta, write_full
 
 STATE_NAME: Final = ".patchswarm.json"
@@ -186,12 +192,40 @@ class Exporter:
                     more={"patchswarm_version": str(info.version), "patchswarm_manifest": info.manifest},
                 )
             )
+            if as_delta and not self._is_intact(lease):
+                raise LeaseGoneError(  # noqa: TRY301
+                    f"version {info.version} is damaged on this host", remedy="run 'patchswarm verify --repair'"
+                )
+            if as_delta and self._held is not None and not self._is_intact(self._held):
+                shutil.rmtree(making)
+                as_delta = False
             if not as_delta:
                 write_full(lease.path, making)
         except BaseException:
             shutil.rmtree(making, ignore_errors=True)
             raise
         return msgspec.structs.replace(folder, full=not as_delta)
+
+    def _is_intact(self, lease: Lease) -> bool:
+        """Hash files that a delta has read, since a flipped bit would hide or add a change. Damage is reported."""
+
+        def matches(file: FileInfo) -> bool:
+            hasher = FileHasher()
+            with contextlib.suppress(OSError), (lease.path / file.path).open("rb") as source:
+                while piece := source.read(BLOCK_BYTES):
+                    hasher.update(piece)
+            return file.digest in {"", hasher.hexdigest()}
+
+        lease.check()
+        path = stream_path(self._stream, "versions", lease.version, "files")
+        with self._client._address.exchange("GET", path, timeout_s=LEASE_TTL_S) as response:  # noqa: SLF001
+            files = read_json(response, FileList).files
+        with ThreadPoolExecutor(THREADS) as pool:
+            if all(pool.map(matches, files)):
+                return True
+        with contextlib.suppress(LocalError):  # it needs the admin permission
+            self._client.verify(self._stream, repair=True)
+        return False
 
     def _older_than(self, number: int) -> list[Folder]:
         """Folders below a number that comes now; those from it on are of an earlier run of the trainer, and removed."""
