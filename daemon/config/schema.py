@@ -175,6 +175,13 @@ class Storage(Section, frozen=True):
             "and 1 MiB. 'auto' waits for 224 to 320 steps or about the model's size, differently on each host."
         ),
     ] = "auto"
+    max_delta_bytes: Annotated[
+        Size,
+        _doc(
+            "Size limit of a delta. A step above it is loaded in full. With 0, several steps share a delta "
+            "up to 2% of the model or 10 GiB, and a larger step is handed out whole."
+        ),
+    ] = Size(0)
 
     @property
     def whole_versions(self) -> int:
