@@ -74,6 +74,8 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
     """The files without tensors that differ. Null unless relative deltas lead from `start` to `end`."""
     busy: bool = False
     """Whether the files cannot be brought forward until their readers have finished."""
+    stop: int | None = None
+    """The last version that one delta from `start` reaches within the node's limit on its size."""
 
 
 class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,6 +214,8 @@ class StreamFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the patches between that version and the current one."""
     rebuild_reason: str = ""
     """Why the files were last rebuilt, or are being rebuilt."""
+    max_delta_bytes: int = 0
+    """The configured limit on a delta's size, or 0."""
 
 
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 from ...protocol.swarm.peer import PeerState
@@ -51,6 +52,7 @@ def stream_files(replica: Replica) -> StreamFiles | None:
         pending_steps=len(replica.pending.steps),
         pending_bytes=replica.pending.size_bytes,
         rebuild_reason=replica.rebuilds.reason,
+        max_delta_bytes=replica.rebuilds.delta_limit.max_bytes,
     )
 
 
@@ -66,10 +68,13 @@ async def backlog_of(replica: Replica, start: int | None) -> Backlog:
         changed = list[str]()
     elif first.epoch == last.epoch and (layout := await replica.metadata.layout_of(first.manifest)):
         changed = await replica.metadata.changed_side_files(layout, first.manifest, last.manifest)
+    steps = [step for step in replica.pending.steps if step.epoch == first.epoch and step.version > first.version]
+    span = await asyncio.to_thread(replica.rebuilds.delta_limit.span, steps)
     return Backlog(
         start=version_info(replica, first),
         end=version_info(replica, last),
         changed_files=changed,
+        stop=span[-1].version if span else None,
         busy=replica.failures.is_busy or (replica.slots.count == 1 and replica.slots.leases.is_leased(base)),
     )
 
