@@ -117,6 +117,8 @@ class Compare(msgspec.Struct, frozen=True, tag=True):
     path: str
     name: str
     """Identifies the pass. Its slices may see different versions."""
+    provisional: bool = False
+    """After a mismatch, keep the version for a `ClearDoubt`, because the files may be the damaged side."""
 
 
 class CompareSums(msgspec.Struct, frozen=True, tag=True, kw_only=True):
@@ -129,11 +131,33 @@ class CompareSums(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     name: str
 
 
+class ClearDoubt(CompareSums, frozen=True, tag=True, kw_only=True):
+    """Like `CompareSums`, but fail unless the sums can vouch for `tensors`, or for all if that is None.
+
+    The worker need not be `relative`. A staged delta and a running verification pass are left alone.
+    """
+
+    tensors: tuple[str, ...] | None = None
+
+
 class Forget(msgspec.Struct, frozen=True, tag=True):
     """Hold no known version any more, because the sums of all ranks together did not match."""
 
 
-Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify | Compare | CompareSums | Forget
+Command = (
+    Describe
+    | Inspect
+    | Reload
+    | Loaded
+    | Continue
+    | Stage
+    | Commit
+    | Verify
+    | Compare
+    | CompareSums
+    | ClearDoubt
+    | Forget
+)
 
 
 class Region(msgspec.Struct, frozen=True, array_like=True):
@@ -233,6 +257,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     mismatched: tuple[str, ...] = ()
     compares: bool = False
     """The worker supports `Compare`, and `Stage` without a path."""
+    clears_doubts: bool = False
+    """The worker supports `ClearDoubt`."""
     compared: int = 0
     """How many of the worker's `elements` this pass has compared so far."""
     elements: int = 0

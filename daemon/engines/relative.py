@@ -47,8 +47,11 @@ class NotRelativeError(Exception):
 class RelativeMap:
     """What a rank needs for relative deltas. It is valid while the layout's classification stays the same."""
 
-    def __init__(self, weights: WeightMap, checkpoint: Checkpoint) -> None:
-        """Copy the kept tensors from a checkpoint, without touching the model. Raises NotRelativeError and OSError."""
+    def __init__(self, weights: WeightMap, checkpoint: Checkpoint | None) -> None:
+        """Copy the kept tensors from a checkpoint, without touching the model. Raises NotRelativeError and OSError.
+
+        Without a checkpoint, the map leaves those tensors out, and serves only a `SumPass`.
+        """
         self.weights, formats = weights, weights.source_formats
         dtypes = {name: each[0] for name, each in weights.formats.items()}
         sources = {
@@ -61,7 +64,8 @@ class RelativeMap:
             copied[placement.tensor] += placement.size
         # Post-processing may clear elements that the loader has copied.
         sources = {name: own for name, own in sources.items() if sum(each.size for each, _ in own) >= copied[name]}
-        names = weights.repacked | (weights.direct.keys() - sources.keys())
+        unreadable = weights.repacked | (weights.direct.keys() - sources.keys())
+        names, self.unread = (set[str](), unreadable) if checkpoint is None else (unreadable, set[str]())
         sizes = {name: prod(shape) * dtype.itemsize for name, (dtype, shape) in formats.items()}
         size_bytes, total_bytes = sum(map(sizes.__getitem__, names)), sum(sizes.values())
         limit_bytes = max(SMALL_KEPT_BYTES, MAX_KEPT_SHARE * total_bytes)
@@ -71,9 +75,9 @@ class RelativeMap:
                 f"such as {max(sorted(names), key=sizes.__getitem__)!r}"
             )
         # NVFP4's global scales are reloaded with all experts, but rarely change. Only such a change needs the files.
-        modules = names | weights.to_reload(weights.repacked)
+        modules = names and names | weights.to_reload(weights.repacked)
         self.kept_names = names = modules if sum(map(sizes.__getitem__, modules)) <= limit_bytes else names
-        self.kept = kept = KeptCopy(checkpoint, names)
+        self.kept = kept = KeptCopy(checkpoint or {}, names)
         sources |= {name: [(placements[0], Form())] for name, placements in kept.placements.items()}
         dtypes |= {name: each.dtype for name, each in kept.parameters.items()}
 

@@ -36,6 +36,7 @@ from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
     DIFFERS,
     Bucket,
+    ClearDoubt,
     Command,
     Commit,
     Compare,
@@ -136,6 +137,11 @@ class Worker(ABC):
         """False after the daemon was asked in vain for `_RETRY_S`, and until it answers again."""
         self._retry_until_s = 0.0
         self._summing: tuple[str, Future[SumPass]] | None = None
+        self._clearing: tuple[ClearDoubt, Future[SumPass]] | None = None
+        self._loaded_as_kept = False
+        """Whether the engine has made all its repacked tensors from the bytes that the kept copy has."""
+        self._disputed: tuple[str, ...] = ()
+        """The tensors that differed from the files. Until the sums have decided, the worker takes no delta."""
         self._job: Job[Reply] | None = None
         self._spent: _Staged | None = None
         """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
@@ -192,6 +198,7 @@ class Worker(ABC):
         self._abandon()
         self._manifest, self._staging = "", None
         self._relative, self._summing = _UNPREPARED, None
+        self._clearing, self._disputed = None, ()
         if discarded:
             self._origin = Origin("")
 
@@ -251,8 +258,10 @@ class Worker(ABC):
                 raise UpdateRefusedError(f"{FORBIDDEN}: {self.forbidden}", kind=ErrorKind.UPDATES_FORBIDDEN)
             if self.refusal:
                 raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
-        if not isinstance(command, Describe | Continue):
+        if not isinstance(command, Describe | Continue | ClearDoubt):
             self._abandon()
+        if self._disputed and not isinstance(command, Describe | Compare | ClearDoubt):
+            self.forget()
         if (staging := self._staging) and staging[0] != command and _found_wrong(staging[1]):
             self.forget()  # the gateway may not have heard of it, if another rank has failed meanwhile
             if isinstance(command, Describe):  # a poll may come before the `Stage` that reports the mismatch
@@ -289,7 +298,9 @@ class Worker(ABC):
             case Compare(path, name):
                 if self._comparison.name != name:
                     self._comparison = Comparison(name)
-                return self._compare(self._comparison, path, sliced=True)
+                return self._compare(self._comparison, path, sliced=True, provisional=command.provisional)
+            case ClearDoubt():
+                return self._clear_doubt(command)
             case CompareSums():
                 return self._compare_sums(command)
             case Forget():
@@ -304,6 +315,8 @@ class Worker(ABC):
             stale=tuple(stale),
             asleep=self.asleep,
             compares=True,
+            clears_doubts=True,
+            mismatched=self._disputed,
             relative=not problem,
             relative_problem=problem,
         )
@@ -346,6 +359,7 @@ class Worker(ABC):
 
     def _loaded(self, command: Loaded) -> Reply:
         self.forget()
+        self._loaded_as_kept = True
         checkpoint = self.open(command.path)
         known, self._map = self._map, self._inspect(checkpoint)
         if self._map is not known:
@@ -526,6 +540,8 @@ class Worker(ABC):
         if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (command.check and not path):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
+        stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
+        self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
         self._manifest, self._relative = "", _UNPREPARED
         calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep)
         if not command.check:
@@ -574,14 +590,46 @@ class Worker(ABC):
             staged.refresh()
         _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives
 
-    def _compare(self, comparison: Comparison, path: str, *, sliced: bool) -> Reply:
+    def _compare(self, comparison: Comparison, path: str, *, sliced: bool, provisional: bool = False) -> Reply:
         if self._map is None or not self._calibrated:
             raise UpdateRefusedError("the gateway has not loaded a version into this worker")
         reply = comparison.advance(self._map, self.open(path), sliced=sliced)
         if reply.mismatched:  # a staged delta would build on these weights, and the rest of the pass would look clean
-            self.forget()
-            self._comparison = Comparison("")
+            self._comparison, self._disputed = Comparison(""), reply.mismatched
+            if not provisional:
+                self.forget()
         return reply
+
+    def _clear_doubt(self, command: ClearDoubt) -> Reply:
+        if self._map is None or self._manifest != command.manifest or not self._calibrated:
+            raise UpdateRefusedError(f"the worker does not hold version {command.version}")
+        if self._clearing is None or self._clearing[0] != command:
+            self._clearing = command, self._thread.submit(self._begin_clearing, self._map, command)
+        future = self._clearing[1]
+        if not future.done():
+            return Reply(pending=True)
+        if isinstance(future.exception(), ConnectionLostError | NotRunningError):
+            self._clearing = None  # the daemon is restarting
+            return Reply(pending=True)
+        reply = future.result().advance(checking.SLICE_S)
+        if reply.mismatched:
+            self.forget()
+        elif not reply.pending:
+            self._disputed = ()
+        return reply
+
+    def _begin_clearing(self, weights: WeightMap, command: ClearDoubt) -> SumPass:
+        """Return a pass that covers the tensors in doubt. Runs in the same thread as `_prepare`."""
+        if self.unsupported or not weights.direct:
+            raise UpdateRefusedError(self.unsupported or "the engine holds no tensor as the checkpoint stores it")
+        relative = self._relative if isinstance(self._relative, RelativeMap) else RelativeMap(weights, None)
+        blind = relative.unread if self._loaded_as_kept else relative.unread | weights.repacked
+        if blind := blind if command.tensors is None else blind.intersection(command.tensors):
+            raise UpdateRefusedError(f"the engine transforms {min(blind)!r}, so its sum cannot be read back")
+        signed = _fetch_sums(command)
+        if unknown := weights.source_formats.keys() - signed.sums.keys():  # its file's header was damaged
+            raise UpdateRefusedError(f"the version has no signed sum for {min(unknown)!r}")
+        return SumPass(relative, signed)
 
     def _compare_sums(self, command: CompareSums) -> Reply:
         if self._manifest != command.manifest:

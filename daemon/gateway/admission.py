@@ -251,6 +251,11 @@ class AdmissionGate:
     def _awaiting(self, stream: str, constraint: Constraint) -> Update | None:
         return next((each for each in self.updates.values() if each.waits_for(stream, constraint)), None)
 
+    async def until_cleared(self, admission: Admission | None) -> None:
+        """Hold back a request's output while the weights are in doubt. It is cut if they turn out to be unknown."""
+        while self.state.doubters and admission:
+            await self.wait()
+
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)

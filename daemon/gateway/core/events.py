@@ -11,7 +11,7 @@ from ...client.schemas import VersionInfo
 from ..drivers.base import Condition, Running
 from ..version_policy import Applied, Order
 from . import transitions
-from .state import RUNNING, STUCK, Check, Fault, Finding, GatewayState, Holder, Pause, Stream
+from .state import RUNNING, STUCK, Check, Doubter, Fault, Finding, GatewayState, Holder, Pause, Stream
 from .transitions import MOVING, State, after
 
 SUMS_RETRY_S: Final = 6 * 3600.0
@@ -260,6 +260,16 @@ class Lost(Event, frozen=True):
         return _lose(state, state.streams[self.stream], self.why, flush=self.flush)
 
 
+class Doubted(Event, frozen=True):
+    """A doubt about the model awaits the verdict of the signed sums, or no longer does."""
+
+    by: Doubter
+    is_open: bool
+
+    def _apply(self, state: GatewayState, _now_s: float) -> None:
+        state.doubters = state.doubters | {self.by} if self.is_open else state.doubters - {self.by}
+
+
 class Reported(Event, frozen=True):
     """The engine has named its version and path. Any other than ours means a restart, or somebody else's load."""
 
@@ -340,6 +350,7 @@ class Cached(Event, frozen=True):
 def _lose(state: GatewayState, stream: Stream, why: str, *, flush: bool = False) -> Effects:
     stream.missed_goal |= stream.catches_up
     if not stream.adapter:
+        flush |= bool(state.doubters)
         _forget_all(state, why)
     stream.applied, stream.lost = None, why
     state.unsalted |= {stream.name} if flush else set()
@@ -348,6 +359,7 @@ def _lose(state: GatewayState, stream: Stream, why: str, *, flush: bool = False)
 
 
 def _forget_all(state: GatewayState, why: str) -> None:
+    state.doubters = frozenset()
     for each in state.streams.values():
         if each.applied:
             each.applied, each.lost = None, why

@@ -26,6 +26,7 @@ Check = Literal["files", "delta", "pass", "source"]
 """What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass.
 
 "source" stands for the files of a reload after which the engine still differed from the sums."""
+Doubter = Literal["daemon", "files"]
 Holder = Literal["update", "trainer"]
 _BY_URGENCY: Final = ("loading", "resuming", "pausing", "error", "rebuilt", "fetching", "idle")
 
@@ -141,6 +142,8 @@ class GatewayState:
     """The streams whose cached prefixes may be wrong or lack a version key."""
     mismatches: frozenset[Check] = frozenset()
     """The checks that have failed, and have not passed since."""
+    doubters: frozenset[Doubter] = frozenset()
+    """What has cast a doubt on the model that the signed sums may clear. All output and updates wait meanwhile."""
     sums_fault: Finding | None = None
     """Why the files are used instead of the signed sums."""
     failed_starts: Mapping[str, str] = field(default_factory=dict)
@@ -217,7 +220,7 @@ class GatewayState:
         """Return whether an attempt may begin. A failure delays only that version, and adapters follow the model."""
         stream, model = self.streams[version.stream], self.model
         awaits_model = model.lost or not (model.applied or model.failure or model.phase is State.IDLE)
-        if self.unavailable or (stream.adapter and awaits_model):
+        if self.unavailable or self.doubters or (stream.adapter and awaits_model):
             return False
         if stream.failure is None or stream.target is None or stream.target.manifest != version.manifest:
             return True

@@ -435,6 +435,7 @@ class Proxy:
         renumbered = stamped or (self._numbers is not None and exchange.request.path in REPORTING_ROUTES)
         if (renumbered or exchange.renamed) and upstream.status == 200 and kind == "application/json":
             body = exchange.restore_name(await upstream.read())
+            await self._gate.until_cleared(exchange.admission)
             if stamped:
                 body = stamp(body, lambda label: self._judge(exchange, label))
             if renumbered:
@@ -445,6 +446,7 @@ class Proxy:
         )
         if not stamped and (length := upstream.headers.get("Content-Length")) is not None:
             response.headers["Content-Length"] = length
+        await self._gate.until_cleared(exchange.admission)
         await response.prepare(exchange.request)
         if exchange.request.method == "HEAD":
             return response
@@ -453,6 +455,7 @@ class Proxy:
             return await self._stream(exchange, upstream, response)
         async for chunk in upstream.content.iter_any():
             exchange.heard_s = time.monotonic()
+            await self._gate.until_cleared(exchange.admission)
             await response.write(chunk)
         await response.write_eof()
         return response
@@ -466,6 +469,8 @@ class Proxy:
                 exchange.heard_s = time.monotonic()
                 if chunk.startswith(b'data: {"error"'):
                     self._health.suspect()
+                if self._gate.state.doubters:
+                    await self._gate.until_cleared(exchange.admission)
                 events = stamper.feed(chunk)
                 if events:
                     await response.write(self._renumber(exchange, exchange.restore_name(events)))

@@ -2,7 +2,8 @@
 
 A daemon lists such findings as doubts over a range of versions. One that the gateway knew before the engine's weights
 were loaded is *cleared*: the daemon hands out nothing from those bytes after it has found them. Any other doubt about
-the served version makes the weights unknown. That holds for an engine that an earlier gateway loaded, too.
+the served version makes the weights unknown, unless the signed sums vouch for them. That holds for an engine that an
+earlier gateway loaded, too.
 """
 
 from __future__ import annotations
@@ -55,8 +56,16 @@ class DoubtTracker:
 
     def against(self, applied: Applied) -> Doubt | None:
         """Return a doubt that the engine's weights are not clear of."""
+        return next(iter(self.all_against(applied)), None)
+
+    def all_against(self, applied: Applied) -> list[Doubt]:
+        """Return all such doubts."""
         open_ones = (each for each in (*self._listed(), *self._inferred) if each.id not in self._cleared)
-        return next((each for each in open_ones if each.covers(*applied.order)), None)
+        return [each for each in open_ones if each.covers(*applied.order)]
+
+    def vouch(self, doubts: list[Doubt]) -> None:
+        """Note that the engine's weights have matched the signed sums after these doubts."""
+        self._cleared = (self._cleared & self.known()).union(doubt.id for doubt in doubts)
 
     def cleared(self, applied: Applied) -> tuple[str, ...]:
         """Return the IDs that the daemons need before they make a delta from the engine's weights."""

@@ -18,6 +18,7 @@ import structlog
 from ...client.discovery import find_daemon
 from ...engines import coverage, proof, tensor_names
 from ...engines.plugin_protocol import (
+    ClearDoubt,
     Commit,
     Compare,
     CompareSums,
@@ -153,8 +154,9 @@ class Loader:
         if self._no_plugin:
             return None
         replies = self._note(await self._engine.call_plugin(Describe()))
+        is_held = all(reply.manifest == manifest and not reply.mismatched for reply in replies)
         # An older gateway may have served a partly loaded model.
-        return all(reply.manifest == manifest for reply in replies) and await self._read_layout()
+        return is_held and await self._read_layout()
 
     async def adopt(self, load: Load, paused: Callable[[], contextlib.AbstractAsyncContextManager[None]]) -> None:
         """Check and label an engine that has just started on the files of `load`, in place of loading them again.
@@ -351,7 +353,36 @@ class Loader:
 
     async def compare(self, path: str, name: str) -> list[Reply]:
         """Do the next slice of `verify`, in the pass with this name."""
-        return await self._engine.call_plugin(Compare(path, name))
+        return await self._engine.call_plugin(Compare(path, name, provisional=True))
+
+    async def clear_doubt(
+        self, stream: str, applied: Applied, tensors: tuple[str, ...] | None, stall_s: float
+    ) -> list[Reply]:
+        """Prove by the signed sums that the engine holds a version, including `tensors` (None for all).
+
+        Raises EngineError if it differs, if the sums cannot tell, or after `stall_s` without progress.
+        """
+        command = ClearDoubt(
+            socket=self._socket,
+            stream=stream,
+            version=applied.version,
+            manifest=applied.manifest,
+            name=uuid.uuid4().hex,
+            tensors=tensors,
+        )
+        compared, until_s = 0, time.monotonic() + stall_s
+        replies = await self._engine.call_plugin(command)
+        while any(reply.pending for reply in replies) and not any(reply.mismatched for reply in replies):
+            if compared < (compared := sum(reply.compared for reply in replies)):
+                until_s = time.monotonic() + stall_s
+            elif time.monotonic() > until_s:
+                raise EngineAnswerError(f"the workers did not get the signed sums within {stall_s:.5g} s")
+            else:
+                await asyncio.sleep(_POLL_S)
+            replies = await self._engine.call_plugin(command)
+        if mismatched := await self._prove(replies):
+            raise WeightsDifferError(f"tensor {mismatched[0]!r} in the engine differs from the signed sums")
+        return replies
 
     async def compare_sums(self, stream: str, applied: Applied, name: str) -> list[Reply]:
         """Do the next slice of the pass with this name, against the signed sums of the version that the engine holds.

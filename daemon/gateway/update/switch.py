@@ -26,7 +26,7 @@ from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...errors import DaemonError
-from ..admission import Drain
+from ..admission import Admission, Drain
 from ..core.events import Lost, Stepped
 from ..core.state import Fault
 from ..core.transitions import Event
@@ -90,6 +90,9 @@ class VersionSwitch:
         self.reports: deque[MoveInfo] = deque(maxlen=16)
         """The last updates, newest last."""
         self.drain_s, self._quiesce = drain_s, quiesce
+        self._overwrite: tuple[set[Admission], int] = set(), 0
+        """The requests that ran through the last update with absolute values, and the first version whose requests
+        can have no prefix from before it."""
         self.turns = Turns(context)
         self.prefixes = PrefixCache(context.gate, context.followers.values())
         self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group
@@ -109,6 +112,8 @@ class VersionSwitch:
                 load = Load(stream.name, path, identity(version), stream.applied, stream.adapter)
                 if (plan := await self._plan(follower, load, version.size_bytes)) is None:
                     return None
+                if plan.method == "full" and await self._slots.has_new_doubt(follower, doubts):
+                    raise PutOffError
                 may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
                 if not await self.turns.begin_reload(version, self._reloaded_share(plan), self.drain_s):
@@ -116,6 +121,9 @@ class VersionSwitch:
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
                     load, plan, loads, later = await self._load(version, ready, plan, lease, holds)
                     self._gate.dispatch(Stepped(stream.name, Event.CONFIRMED))
+                    if not stream.adapter and (plan.check or not plan.relative or (plan.reload and lease)):
+                        fresh = version.version + self.prefixes.max_age
+                        self._overwrite = set(self._gate.running), fresh if load.keep_cache else 0
                     with self.prefixes.carried(stream.name, kept=load.keep_cache):
                         self._slots.label(version, load.path, doubts | later, by_delta=plan.method == "delta")
                 report = MoveInfo(
@@ -139,6 +147,14 @@ class VersionSwitch:
                     await self._calibrate(version, holds)
         return report
 
+    def on_overwritten_weights(self) -> list[Admission]:
+        """Return the running requests for which the present weights cannot vouch.
+
+        A relative delta keeps a wrong element wrong. Any other update may have overwritten one that they have used.
+        """
+        through, fresh = self._overwrite
+        return [each for each in self._gate.running if each in through or (each.start and each.start.version < fresh)]
+
     def record(self, report: MoveInfo) -> None:
         """Log a finished update, and keep its report for the status."""
         self.reports.append(report)
@@ -156,7 +172,7 @@ class VersionSwitch:
     async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> Plan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
         is_outdated = load.before.order >= load.applied.order if load.before else not load.path
-        if is_outdated or (self._state.mismatches & {"files", "source"} and not load.adapter):
+        if is_outdated or self._state.doubters or (self._state.mismatches & {"files", "source"} and not load.adapter):
             raise PutOffError
         planner = self._loader.plan if load.path else self._loader.plan_without_files
         options = {"relative": True} if self._context.uses_sums(follower) else {}  # an override may lack this argument

@@ -34,6 +34,7 @@ from ..drivers.base import Engine, EngineError
 from ..drivers.limits import Limits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, identity, next_version
+from .checks.doubt_check import DoubtCheck
 from .checks.engine_health import EngineHealth
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
@@ -78,7 +79,8 @@ class Updater:
         self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
-        self.verifier = Verifier(context, verify_period_s)
+        self.doubt_check = DoubtCheck(context, self.slots, self.switch)
+        self.verifier = Verifier(context, verify_period_s, self.doubt_check)
         self.turns, self.old_files = self.switch.turns, OldFiles(context)
         self.notes: list[Callable[[], str]] = [self.turns.note]
         """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
@@ -140,6 +142,7 @@ class Updater:
                     if not follower.target.adapter:
                         tasks.create_task(self.verifier.run(follower))
                         tasks.create_task(self._await_deltas(follower))
+                        tasks.create_task(self.doubt_check.run())
         finally:
             await self.pauses.at_exit()
 
@@ -160,7 +163,7 @@ class Updater:
         while True:
             version = self._next(follower)
             may_update = version and not self.gate.stopping and self.state.may_update(version, time.monotonic())
-            if version and may_update and not await self.turns.delays(version):
+            if version and may_update and not await self.turns.delays(version) and not self.state.doubters:
                 await self._try(follower, version)
                 await asyncio.sleep(0)
                 continue
@@ -182,7 +185,7 @@ class Updater:
 
     async def _try(self, follower: Follower, newest: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""
-        version, stream = newest, self.state.streams[newest.stream]
+        version, stream, doubts = newest, self.state.streams[newest.stream], follower.doubts.known()
         self.gate.dispatch(Stepped(stream.name, Event.COMMITTED, newest))
         try:
             if stream.adapter:
@@ -196,6 +199,8 @@ class Updater:
                     return self.gate.dispatch(Ended(stream.name))
                 is_absolute, version = not self.context.uses_sums(follower), await self._first_stop(follower, newest)
                 if isinstance(move := await self._without_files(follower, version), str):
+                    if follower.on_demand and await self.slots.has_new_doubt(follower, doubts):
+                        return self.gate.dispatch(Ended(stream.name))
                     can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
                     if not (can_hold and (is_absolute or move == CHECK_REASON)):
                         version = newest  # a full load may follow, which gains nothing from a stop on the way

@@ -87,9 +87,9 @@ async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, v
         monkeypatch.setattr(head.node.replicas[host.STREAM].slots._directories, "audit", lambda _slot: False)
         with open(f"{held.path}/model.safetensors", "r+b") as file, mmap.mmap(file.fileno(), 0) as data:  # noqa: ASYNC230, PTH123
             data[-1] ^= 1
-        await gateway.until(lambda status: status.verification.mismatches)
-        status = await gateway.until(lambda status: len(status.moves) == 2)
-    assert status.verification.mismatches == 1
+        (follower,), model = gateway.updater.followers, gateway.updater.state.model
+        status = await gateway.until(lambda _: model.applied and follower.doubts.cleared(model.applied))
+    assert (status.verification.mismatches, len(status.moves)) == (0, 1)
     assert [worker.model.bits() for worker in vllm.workers] == [Model(rank, weights(1)).bits() for rank in (0, 1)]
 
 

@@ -11,12 +11,13 @@ import structlog
 
 from .....protocol.ids import digest
 from ....client.errors import ForbiddenError, LocalError
-from ....client.schemas import VersionInfo
-from ...core.events import Compared, Confirmed, Lost
-from ...errors import GroupNotReadyError
+from ....client.schemas import Doubt, VersionInfo
+from ...core.events import Compared, Confirmed, Doubted, Lost
+from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import identity
 from ..context import UpdateContext
 from ..follower import Follower
+from ..startup_files import is_read_at_start
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -35,18 +36,37 @@ class SlotHealth:
         follower, applied = self._context.followers[version.stream], identity(version)
         if follower.target.adapter and doubts:  # a flush would have to drain the other streams' requests
             applied = replace(applied, salt=digest(" ".join(sorted(doubts)).encode()).hex()[:8])
+        if self._gate.state.doubters and not follower.target.adapter:
+            self._gate.cut_all(EngineUnavailableError("weights in doubt were replaced before they could be checked"))
         self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta, repaired=follower.doubts.clear(doubts)))
         self.check_doubts()
 
     def check_doubts(self) -> None:
-        """Forget weights that may descend from bytes that a daemon has found wrong."""
+        """Forget weights that may descend from bytes that a daemon has found wrong, unless the sums can tell."""
+        awaits_sums = False
         for stream, follower in self._context.followers.items():
             known = self._gate.state.streams[stream]
             if (applied := known.applied) and (doubt := follower.doubts.against(applied)):
+                if self.may_clear and not known.adapter and all(map(_is_summed, follower.doubts.all_against(applied))):
+                    awaits_sums = True
+                    continue
                 why = f"version {applied.version} is in doubt: {doubt.reason}"
                 self._gate.dispatch(Lost(stream, why, flush=not known.adapter))
             elif known.adapter and not (applied or known.lost) and follower.doubts.known():
                 self._gate.dispatch(Lost(stream, "the version that the engine has may be in doubt"))
+        self._gate.dispatch(Doubted("daemon", awaits_sums))
+
+    @property
+    def may_clear(self) -> bool:
+        """Whether the engine's workers can check their weights against a doubt."""
+        workers = self._gate.state.workers
+        return bool(workers) and all(worker.clears_doubts for worker in workers)
+
+    async def has_new_doubt(self, follower: Follower, known: frozenset[str]) -> bool:
+        """Return whether a daemon may have refused a delta only for a doubt that the sums can clear."""
+        if follower.target.adapter or not (self.may_clear and self._gate.state.model.applied):
+            return False
+        return bool(await self.latest_doubts(follower) - known)
 
     async def watch(self, follower: Follower) -> None:
         """Poll the group's other hosts for doubts, until cancelled."""
@@ -94,3 +114,8 @@ class SlotHealth:
         if self._gate.applied(stream):
             why = f"the files of version {version} changed while they were read"
             self._gate.dispatch(Lost(stream, why, flush=True))
+
+
+def _is_summed(doubt: Doubt) -> bool:
+    """Return whether an engine can have taken the wrong bytes only as weights. No sum covers its start-up files."""
+    return doubt.files is not None and not any(map(is_read_at_start, doubt.files))

@@ -2,7 +2,7 @@
 
 Invariant: a slice compares the engine only with the version that it serves at that moment, and a difference withdraws
 that version before the model lock is released. It reads the version's leased files or, on a host that rebuilds on
-demand, its signed sums. It never has files rebuilt.
+demand, its signed sums. It never has files rebuilt. If the files differ, the sums decide which side is wrong.
 
 Locking: the task `run` takes a lease, then the model lock for each slice, so that updates run between slices. It gives
 up the lease if the lock stays busy. `verify` takes the lock first, and holds it for the whole pass. A slice
@@ -31,6 +31,7 @@ from ...version_policy import Applied
 from ..context import UpdateContext
 from ..follower import Follower
 from ..group_lease import HOLD_WAIT_S
+from .doubt_check import DoubtCheck
 from .verification import Verification
 
 _REBUILD_S: Final = 10.0
@@ -49,7 +50,8 @@ class _NotNowError(EngineError):
 class Verifier:
     """Runs the verification passes of one engine."""
 
-    def __init__(self, context: UpdateContext, period_s: float) -> None:
+    def __init__(self, context: UpdateContext, period_s: float, doubt_check: DoubtCheck) -> None:
+        self._doubt_check = doubt_check
         self.schedule, self._context, self._lock = Verification(period_s), context, context.model_lock
         self._loader, self._gate, self._group = context.loader, context.gate, context.group
         self._by_sums = False
@@ -62,6 +64,7 @@ class Verifier:
     async def run(self, follower: Follower) -> None:
         """Run a pass whenever one is due, until cancelled."""
         while self.schedule.info.period_s:
+            await self._doubt_check.repair()
             await asyncio.sleep(max(self.schedule.wait_s, _BETWEEN_LEASES_S))
             if self.schedule.wait_s or self._gives_way(follower):
                 continue
@@ -110,6 +113,7 @@ class Verifier:
                 raise EngineUnavailableError(f"cannot verify: {error}") from None
             self._record(number, replies)
             await self._loader.update_layout()  # the answer lists the unused tensors
+        await self._doubt_check.repair()
         return number, replies
 
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
@@ -127,12 +131,17 @@ class Verifier:
             self._begin(by_sums=False)
             if not self._is_sliced():
                 return version.version, await self._loader.verify(self._group.path_of(lease))
-            return version.version, await self._all_slices(partial(self._loader.compare, self._group.path_of(lease)))
+            return version.version, await self._all_slices(partial(self._compare_files, lease))
+
+    async def _compare_files(self, lease: AsyncLease, name: str) -> list[Reply]:
+        replies = await self._loader.compare(self._group.path_of(lease), name)
+        version = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
+        return await self._doubt_check.second_opinion(version, replies)
 
     async def _all_slices(self, compare: Callable[[str], Awaitable[list[Reply]]]) -> list[Reply]:
         slices = [await compare(self.schedule.name)]
         while any(reply.pending for reply in slices[-1]):
-            if self._by_sums and any(reply.mismatched for reply in slices[-1]):
+            if any(reply.mismatched for reply in slices[-1]):
                 break  # the workers have forgotten their version
             slices.append(await compare(self.schedule.name))
         return [
@@ -162,7 +171,7 @@ class Verifier:
                 if lease:
                     self._sliced_s = began_s
                     lease.check()
-                    replies = await self._loader.compare(self._group.path_of(lease), self.schedule.name)
+                    replies = await self._compare_files(lease, self.schedule.name)
                 else:
                     replies = await self._compare_sums(follower, applied, self.schedule.name)
                 self._record(applied.version, replies)

@@ -1,0 +1,133 @@
+"""An engine whose weights match the signed sums goes on after damage in its host's files. Any other is reloaded."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+pytest.importorskip("torch")
+
+# ruff: noqa: F811
+from daemon.engines.sharded_model import save
+from daemon.gateway.test_doubts import STREAM, fleet_of, weights  # noqa: F401
+from daemon.single import until
+
+from patchswarm.daemon.engines.worker import Worker
+from patchswarm.daemon.gateway.update.loader import Loader
+
+
+def flip(fleet, name):
+    """Flip a bit at the end of a tensor or a side file."""
+    slot = fleet.replica.pending.base()
+    placed = next(p for p in slot.layout.placed() if name in {p.region.name, slot.layout.files[p.file].path})
+    with fleet.replica.slots.hold(slot) as files:
+        files.resolve(placed.number, placed.region.size - 2, 1)[0] ^= 1
+
+
+async def publish(fleet, version):
+    folder = save(fleet.root / str(version), weights(version))
+    for name in "README.md", "merges.txt":
+        (folder / name).write_text("some text")
+    await fleet.head.publish(STREAM, folder)
+
+
+async def start(fleet, damaged=""):
+    await publish(fleet, 1)
+    await fleet.settled(1)
+    if damaged:
+        flip(fleet, damaged)
+    await fleet.serve()
+    await fleet.gateway.at(1)
+
+
+async def step(fleet, version):
+    """Return how many reloads the engine has had on its way to a version."""
+    await publish(fleet, version)
+    status = await fleet.gateway.at(version)
+    return sum(move.method == "full" for move in status.moves) - 1
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "name", "is_loaded", "reloads"),
+    [
+        ("on_demand", "experts", False, 0),
+        ("on_demand", "decay", False, 0),  # the engine transforms it, and the kept copy vouches for it
+        ("on_demand", "decay", True, 1),
+        ("each_step", "experts", False, 0),
+        ("each_step", "decay", True, 1),  # nothing vouches for it
+        ("on_demand", "README.md", True, 0),
+        ("on_demand", "merges.txt", True, 1),
+    ],
+)
+async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(fleet_of, rebuild, name, is_loaded, reloads):
+    async with fleet_of(rebuild=rebuild, slots=1) as fleet:
+        await start(fleet, name * is_loaded)
+        if not is_loaded:
+            flip(fleet, name)
+        fleet.vllm.calls.clear()
+        await fleet.verify()
+        assert [doubt.tensors + doubt.files for doubt in fleet.doubts] == [(name,)]
+        assert await step(fleet, 2) == reloads
+        assert fleet.holds(2)
+        assert ("/reset_prefix_cache" in dict(fleet.vllm.calls)) == bool(reloads)
+
+
+@pytest.mark.parametrize(("rebuild", "slots"), [("on_demand", 1), ("each_step", 1), ("each_step", 2)])
+async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(fleet_of, rebuild, slots):
+    async with fleet_of(rebuild=rebuild, slots=slots) as fleet:
+        await start(fleet)
+        flip(fleet, "experts")
+        for version in 2, 3:
+            await step(fleet, version)
+        async with fleet.node.node.service.open_version(STREAM, 3):
+            assert fleet.doubts
+        assert await step(fleet, 4) == 0
+        assert fleet.holds(4)
+
+
+async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(fleet_of):
+    async with fleet_of(rebuild="on_demand") as fleet:
+        await start(fleet)
+        await fleet.stack.aclose()
+        await publish(fleet, 2)
+        await fleet.node.node.service.wait(STREAM, 2, 20)
+        flip(fleet, "experts")
+        await fleet.verify()
+        await fleet.serve()
+        assert [move.relative for move in (await fleet.gateway.at(2)).moves] == [True]
+        assert (fleet.holds(2), fleet.replica.pending.base().version) == (True, 1)
+
+
+@pytest.mark.parametrize(("is_loaded", "status"), [(False, 200), (True, 503)])
+async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monkeypatch, is_loaded, status):
+    go, clear_doubt = asyncio.Event(), Loader.clear_doubt
+
+    async def held(*given):
+        await go.wait()
+        return await clear_doubt(*given)
+
+    monkeypatch.setattr(Loader, "clear_doubt", held)
+    async with fleet_of(rebuild="on_demand") as fleet:
+        await start(fleet, "experts" * is_loaded)
+        flip(fleet, "q")
+        await fleet.verify()
+        gate, waiting = fleet.gateway.updater.gate, []
+        monkeypatch.setattr(
+            gate, "until_cleared", lambda one, wait=gate.until_cleared: waiting.append(one) or wait(one)
+        )
+        await until(lambda: gate.state.doubters)
+        running = asyncio.create_task(fleet.gateway.generate("/v1/completions"))
+        await until(lambda: waiting)
+        go.set()
+        assert (await running).status == status
+
+
+async def test_an_engine_with_an_older_plugin_is_reloaded(fleet_of, monkeypatch):
+    describe = Worker._describe
+    monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))
+    async with fleet_of(rebuild="on_demand") as fleet:
+        await start(fleet)
+        flip(fleet, "experts")
+        await fleet.verify()
+        await fleet.gateway.until(lambda status: len(status.moves) == 2)
+        assert await step(fleet, 2) == 1
