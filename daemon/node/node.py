@@ -334,6 +334,7 @@ class Node:
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
         )
+        made.rebuilds.delta_memory_bytes = storage.memory_limit
         made.rebuilds.pending_share = None if storage.pending_share == "auto" else storage.pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         self.replicas[stream] = made

@@ -102,6 +102,8 @@ class OnDemand:
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
+        self.delta_memory_bytes = 0
+        """How much memory the relative deltas of all streams may take instead of disk space."""
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
         self.refusal = ""

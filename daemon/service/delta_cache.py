@@ -223,7 +223,9 @@ class DeltaCache:
     # -- relative deltas ------------------------------------------------------------------------------------
 
     def _steps_of(self, replica: Replica) -> RelativeSteps:
-        return self._steps.setdefault(replica.stream, RelativeSteps(replica.store, replica.threads))
+        steps = self._steps.setdefault(replica.stream, RelativeSteps(replica.store, replica.threads))
+        steps.memory_bytes = replica.rebuilds.delta_memory_bytes // len(self._steps)
+        return steps
 
     async def _stage_steps(
         self, replica: Replica, start: int, after_doubts: Collection[str], prepared: set[bytes]

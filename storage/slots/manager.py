@@ -67,7 +67,7 @@ class StreamSlots(SlotTable):
         self._watch = WriteWatch()
         self.history = ChangeHistory()
         """The changes of recent commits. Empty unless `use_scratch` was called."""
-        space = space or Space(self._files, margin_bytes=0)
+        self._space = space = space or Space(self._files, margin_bytes=0)
         self._next = SetAside(space, directory, f"the next version of {stream}")
         """Space for the version that `begin` is making files for, or that it will."""
 
@@ -118,6 +118,10 @@ class StreamSlots(SlotTable):
             has_spare = self._building is not None or here >= (1 if self.on_demand else self.count)
             if self._building is None:
                 self._next.keep(0 if has_spare else version_bytes)
+
+    def has_room_for(self, layout: Layout) -> bool:
+        """Return whether one more copy fits beside the slots, in space that nobody has reserved."""
+        return self._space.free_bytes(self.directory) >= plan(None, layout, same_bytes=False).space_bytes()
 
     def begin(
         self, layout: Layout, source: Slot | ByteSource | None, *, exclusive: str = "", blank: bool = False

@@ -65,6 +65,9 @@ DECODED_PER_PATCH_BYTE: Final = 5
 _MIN_DROPPED_BYTES: Final = 256 << 20
 """A pass may keep this much of the headers and side files that it replaces, or as much as its logs may take."""
 
+_JOURNAL_SHARE: Final = 0.5
+"""A second copy is preferred to an undo journal of more than this share of the model."""
+
 _CACHED_SHARE: Final = 0.25
 """A model of up to this share of the memory is assumed to stay in the page cache between two passes."""
 
@@ -286,9 +289,15 @@ class VersionBuilder:
         with self._slots.hold(source) if isinstance(source, Slot) else nullcontext(source) as origin:
             return self._apply(passes, self._slots.begin(layout, source, blank=True), 0, origin, hashing=hashing)
 
-    def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:  # noqa: ARG002
-        """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes."""
-        return not plan(source.layout, layout, same_bytes=True).is_minor
+    def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:
+        """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes.
+
+        New files need no undo journal, and the old ones stay readable. A long pending chain gets them if they fit.
+        """
+        if not plan(source.layout, layout, same_bytes=True).is_minor:
+            return True
+        is_long = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) > _JOURNAL_SHARE * layout.size
+        return is_long and not self._is_logged(route) and self._slots.has_room_for(layout)
 
     def _continue(self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool) -> SlotWriter:
         """Apply a chain to a version that was begun."""

@@ -6,9 +6,10 @@ the signed element sums of both its versions, and its reader checks them.
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -17,6 +18,7 @@ import numpy as np
 import structlog
 from numpy.typing import NDArray
 
+from ....protocol.chain.snapshot_policy import size_of
 from ....protocol.codec.decode.batches import Batch
 from ....protocol.codec.decode.steps import NO_TENSOR, NeedsValuesError, decode_steps, index_steps
 from ....protocol.dtypes import BITS
@@ -30,16 +32,20 @@ from ....storage.patch.logged_delta import RelativeDelta
 from ....storage.patch.tensor_delta import common_tensors, tensor_regions, tensors_of
 from ....storage.slots.change_log import MIN_BUDGET_BYTES, ChangeLog
 from ...client.schemas import TensorSums
+from .builder import DECODED_PER_PATCH_BYTE
 from .patch_reader import chunk_readers, read_layout, read_sums
 from .staging import Decoding, LogFullError, NotStagedError
 
 _log: Final = structlog.get_logger(__name__)
+
+MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- only for unlinked files
 
 
 class RelativeSteps:
     """Makes one stream's relative deltas, and decodes the next patch while it arrives. One call at a time.
 
     A log is kept only until its delta is written, since that is cached and the chunks can be decoded again.
+    Together they have about eight times a patch's size, so they stay off the disk if they fit `memory_bytes`.
     """
 
     def __init__(self, store: ChunkStore, threads: int) -> None:
@@ -47,6 +53,8 @@ class RelativeSteps:
         self._threads = threads
         self._begun: Decoding | None = None
         self._refused = b""
+        self.memory_bytes = 0
+        self._step_bytes = 0  # of the last patch, as a guess for the next
         self._layouts: deque[Layout] = deque(maxlen=2)
 
     def layout_of(self, of: Opening | Transition) -> Layout:
@@ -102,7 +110,7 @@ class RelativeSteps:
     def decode(self, of: Opening | Transition, new: list[tuple[int, bytes]]) -> None:
         """Decode the (ordinal, name) chunks of an incomplete patch. If that fails, `write` will say why."""
         try:
-            decoding = self._take(of, self._store.root.parent, 0)
+            decoding = self._take(of, MEMORY if self._fits(self._step_bytes) else self._store.root.parent, 0)
             decoding.add(of, new, partial(decode_steps, regions=decoding.log.layout.derived(_regions)))
             self._begun = decoding
         except (StorageError, ProtocolError, OSError) as error:
@@ -117,11 +125,28 @@ class RelativeSteps:
         check: Callable[[], None],
         folder: Path,
     ) -> IO[bytes]:
-        """Return the delta along `route` as an unlinked file in `folder`. `start` leads to the route's source.
+        """Return the delta along `route` as an unlinked file in memory or in `folder`. `start` leads to its source.
 
         `check` is called between steps, and may raise to end the work. Raises LoadInFullError with the cause,
         NoSpaceError, and what reading a patch raises.
         """
+        self._step_bytes = size_of(route[-1]) if route else self._step_bytes
+        if self._fits(sum(map(size_of, route))):
+            with suppress(NoSpaceError):
+                return self._write(start, route, words, check, MEMORY)
+        return self._write(start, route, words, check, folder)
+
+    def _fits(self, patch_bytes: int) -> bool:
+        return 2 * DECODED_PER_PATCH_BYTE * patch_bytes < self.memory_bytes and os.access(MEMORY, os.W_OK)
+
+    def _write(
+        self,
+        start: Transition,
+        route: Sequence[Transition],
+        words: Mapping[str, str],
+        check: Callable[[], None],
+        folder: Path,
+    ) -> IO[bytes]:
         layout, logs = self.layout_of(start), list[ChangeLog]()
         sums = [_sums(self._store, each, self.layout_of(each)) for each in (start, route[-1] if route else start)]
 
@@ -150,7 +175,8 @@ class RelativeSteps:
             self._begun = None
             return begun
         layout = self.layout_of(of)
-        log = ChangeLog(layout, folder, _budget_bytes(layout) - used_bytes)
+        limit_bytes = min(_budget_bytes(layout), self.memory_bytes // 2) if folder is MEMORY else _budget_bytes(layout)
+        log = ChangeLog(layout, folder, limit_bytes - used_bytes)
         return Decoding(of.attempt, log, self._store, self._threads)
 
 

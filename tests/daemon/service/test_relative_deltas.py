@@ -20,6 +20,7 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.replica.building.relative_steps import MEMORY
 
 from ..single import head_of, member_of, short_path, until
 
@@ -170,7 +171,7 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
     async with fleet_of() as fleet:
         for _ in range(2):
             await fleet.step()
-        full = {fleet.replica.store.root.parent}
+        full = {MEMORY, fleet.replica.store.root.parent}
         disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
         monkeypatch.setattr("patchswarm.storage.slots.change_log.shutil", disks)
         fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)

@@ -66,13 +66,13 @@ SIDE_STEPS = 5
 """The steps of most rows. With the warm-up, they end before the head makes its first cumulative patch."""
 
 DISK_TARGETS = {
-    "written per step, between rebuilds": (0.02, "x"),
-    "written per step, over a whole cycle": (0.02, "x"),
+    "written per step, between rebuilds": (0.015, "x"),
+    "written per step, over a whole cycle": (0.015, "x"),
     "model pages in RAM": (0.05, "x"),
     "model pages in RAM after the first load": (None, "x"),
     "model pages in RAM after a rebuild": (None, "x"),
     "copies on disk": (1.05, "x"),
-    "copies on disk, peak during a rebuild": (1.05, "x"),
+    "copies on disk, peak during a rebuild": (2.05, "x"),
     "the whole home before a rebuild": (None, "x"),
     "host CPU per change": (15, " ns"),
 }

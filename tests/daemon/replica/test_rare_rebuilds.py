@@ -1,0 +1,62 @@
+"""What a host writes while nobody reads its files, and when."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+from daemon.replica.test_on_demand import STREAM, pair  # noqa: F401
+from daemon.single import until
+
+from patchswarm.daemon.replica import on_demand
+from patchswarm.daemon.replica.building import builder
+from patchswarm.daemon.replica.building.relative_steps import MEMORY
+from patchswarm.storage.slots.disk.undo import UndoLog
+
+# ruff: noqa: F811
+
+
+def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
+    rebuilds = on_demand.OnDemand.__new__(on_demand.OnDemand)
+    base = SimpleNamespace(manifest=bytes(32), layout=SimpleNamespace(size=10**12))
+
+    def due(host, step_share, share=None):
+        rebuilds._driver, rebuilds.pending_share = SimpleNamespace(node=bytes([host]) * 32), share
+        for count in range(1, 513):
+            rebuilds._pending = SimpleNamespace(steps=range(count), size_bytes=count * step_share * base.layout.size)
+            if rebuilds._why_long(base):
+                return count
+        return None
+
+    for step_share in 0.0012, 0.0065:  # the patches of steps that change 0.15% and 1%
+        steps = [due(host, step_share) for host in range(200)]
+        assert max(map(steps.count, steps)) <= 15
+        assert step_share + 1 / min(steps) < 0.015
+    assert {due(host, 0.0012, 0.05) for host in range(20)} == {42}
+    assert due(0, 0.0012, 0.5) == 417
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, monkeypatch, has_room):
+    monkeypatch.setattr(on_demand, "AUTO_STEPS", 3)
+    for name in "MAX_STEPS", "_MAX_OPEN_LOGS", "_JOURNAL_SHARE":
+        monkeypatch.setattr(builder, name, 0)
+    saved, save = [], UndoLog.save
+    monkeypatch.setattr(UndoLog, "save", lambda log, *rest: (saved.append(log.durable), save(log, *rest)))
+    await pair.step(3)
+    if not has_room:
+        monkeypatch.setattr(pair.replica.slots._space, "free_bytes", lambda _: 0)
+    await pair.step()
+    await until(lambda: not pair.replica.pending.steps)
+    assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
+    assert (await pair.read(), any(saved), len(pair.replica.slots.slots())) == (4, not has_room, 1)
+
+
+async def test_a_relative_delta_stays_off_the_disk_within_the_memory_limit(pair):
+    async def folder_of(start):
+        async with pair.service.open_delta(STREAM, start, start + 1, relative=True) as opened:
+            return os.path.dirname(os.readlink(f"/proc/self/fd/{opened.descriptor}"))  # noqa: PTH115, PTH120
+
+    await pair.step(3)
+    assert await folder_of(1) == str(MEMORY)
+    pair.replica.rebuilds.delta_memory_bytes = 100
+    assert await folder_of(2) == str(pair.replica.store.root.parent)
