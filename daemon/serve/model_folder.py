@@ -26,6 +26,7 @@ from ...storage.errors import StorageError
 from ..config.home import SERVE, Home
 from ..engines import tensor_names
 from ..errors import BadInputError
+from ..gateway.update.startup_files import is_read_at_start
 
 _SAMPLES: Final = 1024
 _SAMPLE_BYTES: Final = 16384
@@ -67,7 +68,7 @@ class Survey:
     """What decides whether an engine starts on a version."""
 
     fingerprint: str
-    """Equal for versions with the same small files, tensor names, shapes, dtypes and `has_nan`."""
+    """Equal for versions with the same start-up files, tensor names, shapes, dtypes and `has_nan`."""
     shapes: tensor_names.Shapes
     has_nan: bool = False
     """Whether a sample of the weights has a NaN. An optimizer step spreads one to nearly all tensors."""
@@ -78,12 +79,12 @@ def survey(slot: Path) -> Survey:
     digest, has_nan = hashlib.sha256(), False
     shapes: tensor_names.Shapes = {}
     with contextlib.suppress(BadInputError, OSError, StorageError):
-        for name in itertools.filterfalse(is_weights, _names(slot)):
+        for name in (each for each in _names(slot) if each == "params.json" or is_read_at_start(each)):
             with (slot / name).open("rb") as file:
                 digest.update(os.fsencode(name) + hashlib.file_digest(file, "sha256").digest())
         shapes, dtypes = tensor_names.read_tensors(slot)
         has_nan = any(_has_nan(path, 1 + len(shapes) // _SAMPLES) for path in tensor_names.weight_files(slot))
-        digest.update(repr((shapes, dtypes, has_nan)).encode())
+        digest.update(repr((sorted(shapes.items()), sorted(dtypes.items()), has_nan)).encode())
     return Survey(digest.hexdigest(), shapes, has_nan)
 
 

@@ -45,7 +45,7 @@ class Role(IntEnum):
     GAP = 3  # bytes of a weight file outside its tensors
 
 
-class Region(msgspec.Struct, frozen=True, array_like=True):
+class Region(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One contiguous run of bytes with one element kind. `name`, `dtype` and `shape` are a tensor's own."""
 
     role: Role

@@ -4,11 +4,13 @@ The last step leads to the checkpoint that the engine started on, so its first o
 """
 
 import contextlib
+import json
 
 import pytest
 from daemon.single import member_of
 from engines.conftest import KEY
 from real_engines import models
+from safetensors.torch import load_file, save_file
 
 from daemon.gateway import host
 
@@ -42,6 +44,19 @@ def slot_files(member):
     return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
 
 
+def split(folder, count):
+    """Spread a checkpoint's tensors over `count` files, beside a log whose size depends on that."""
+    tensors = {}
+    for file in sorted(folder.glob("*.safetensors")):
+        tensors |= load_file(file)
+        file.unlink()
+    places = {name: f"model-{at % count}.safetensors" for at, name in enumerate(tensors)}
+    for file in set(places.values()):
+        save_file({name: tensors[name] for name in tensors if places[name] == file}, folder / file, {"format": "pt"})
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": places}))
+    (folder / "metrics.json").write_text(json.dumps([0.5] * count))
+
+
 async def verify(rig):
     return (await rig.ask("/patchswarm/verify", {})).json()["match"]
 
@@ -49,6 +64,8 @@ async def verify(rig):
 async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_repaired(rig, member, setup, tmp_path):
     checkpoints = rig.checkpoints
     steps = [models.write_step(checkpoints.final, tmp_path / f"step-{seed}", seed=seed) for seed in (4, 5, 6)]
+    for count, step in enumerate(steps[:2], 2):
+        split(step, count)
     for step in (*steps, checkpoints.first):  # the delta check needs the files, once for each kind of delta
         assert (await rig.update(step)).method == "delta"
     before, version = slot_files(member), rig.gateway.status.applied.version + STEPS

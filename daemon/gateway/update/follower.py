@@ -123,13 +123,29 @@ class Follower:
         return ready is not None
 
     async def first_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
-        """Return how far one relative delta leads on the way to `version`. Raises LocalError."""
+        """Return how far one delta leads on the way to `version`. Raises LocalError."""
         if (version.epoch, version.version) > (applied.epoch, applied.version + 1):
             with contextlib.suppress(LoadInFullError, UnknownVersionError):
                 ready = await self._next_delta(applied, 0.0)
                 if ready and (ready.epoch, ready.version) < (version.epoch, version.version):
                     return self.find((ready.epoch, ready.version)) or _end_of(ready)
         return version
+
+    async def absolute_stop(self, applied: Applied, version: VersionInfo, *, may_grow: bool) -> VersionInfo:
+        """Do the same for an absolute delta. With `may_grow`, a rebuild covers more steps than the host's limit."""
+        stop = self.logged_stop(applied, version)
+        with contextlib.suppress(LocalError):
+            if not self.on_demand:
+                return await self.first_stop(applied, version)
+            backlog = None if may_grow else await self.backlog(applied.version)
+            if backlog and backlog.stop and (applied.epoch, backlog.stop) < (stop.epoch, stop.version):
+                return self.find((applied.epoch, backlog.stop)) or stop
+        return stop
+
+    @property
+    def limits_deltas(self) -> bool:
+        """Whether this host rebuilds on demand, and refuses a delta above its limit."""
+        return bool(self.status and self.status.files and self.status.files.max_delta_bytes)
 
     def logged_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
         """Return how far the files can be rebuilt on the way to `version`, and still give an absolute delta.

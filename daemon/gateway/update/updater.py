@@ -87,9 +87,12 @@ class Updater:
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
         self._failed_stops = 0
-        """How many stops for an absolute delta have ended in a full load since the last delta."""
+        """How many stops on the way have ended in a full load since the last delta."""
         self._loads_without_stop = 0
         """How many full loads of the latest version come before the next such stop."""
+        self._lag_before_stop = 0
+        """How many versions the model was behind before its last update, if that was a stop on the way."""
+        self._loses_ground = False
         gate.dispatch(Diagnosed(Fault.UNCHECKED, "the engine has not been checked yet"), quiet=True)
 
     @property
@@ -197,15 +200,14 @@ class Updater:
                     await self._with_files(follower, files, stream.lost or _NO_VERSION)
                     await self.old_files.aim(newest)
                     return self.gate.dispatch(Ended(stream.name))
-                is_absolute, version = not self.context.uses_sums(follower), await self._first_stop(follower, newest)
-                if isinstance(move := await self._without_files(follower, version), str):
-                    if follower.on_demand and await self.slots.has_new_doubt(follower, doubts):
-                        return self.gate.dispatch(Ended(stream.name))
-                    can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
-                    if not (can_hold and (is_absolute or move == CHECK_REASON)):
-                        version = newest  # a full load may follow, which gains nothing from a stop on the way
+                lag = newest.version - stream.applied.version if stream.applied else 0
+                self._loses_ground = 0 < self._lag_before_stop <= lag
+                version, move = await self._by_deltas(follower, newest)
+                if isinstance(move, str):
+                    version = version if self._may_stop(follower, version, move) else newest
                     move = await self._with_files(follower, version, move)
-                self._judge_stop(move, was_stop=is_absolute and version is not newest)
+                self._judge_stop(move, was_stop=version is not newest)
+                self._lag_before_stop = 0 if version is newest or move.checked else lag
         except (PutOffError, GatewayStoppingError):
             pass
         except WeightsDifferError as error:
@@ -239,6 +241,37 @@ class Updater:
         self.gate.dispatch(Aimed(version if files else None, identity(version).order))
         return files
 
+    async def _by_deltas(self, follower: Follower, newest: VersionInfo) -> tuple[VersionInfo, MoveInfo | str]:
+        """Go towards `newest` without files. Return the last version that was tried, and what `_without_files` gave.
+
+        Deltas do not grow for an engine that loses ground. If its drains are the cause, new requests wait instead, so
+        that one drain serves for all the deltas up to `newest`.
+        """
+        last = self.switch.reports[-1] if self._loses_ground else None
+        hurries = last is not None and last.drained_s > last.prepared_s + last.paused_s
+        with self.gate.held() if hurries else contextlib.nullcontext():
+            while True:
+                version = await self._first_stop(follower, newest)
+                move = await self._without_files(follower, version, is_stop=version is not newest)
+                if isinstance(move, str) or version is newest or not hurries:
+                    return version, move
+                self.gate.dispatch(Ended(newest.stream))
+                if not self.state.may_update(newest, time.monotonic()):
+                    raise PutOffError
+                self.gate.dispatch(Stepped(newest.stream, Event.COMMITTED, newest))
+
+    def _may_grow(self, follower: Follower) -> bool:
+        """Whether a delta that needs files should exceed the automatic limit, because each stop costs a rebuild."""
+        return self._loses_ground and not follower.limits_deltas
+
+    def _may_stop(self, follower: Follower, stop: VersionInfo, reason: str) -> bool:
+        """Whether to take the files of a stop on the way, which are needed for this reason."""
+        if not (stop.path or stop.on_demand) or stop.manifest == self._not_held:
+            return False
+        if reason == CHECK_REASON or not self.context.uses_sums(follower):
+            return True
+        return not (self._loads_without_stop or self._may_grow(follower))
+
     async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
         """Return the model's version to load next. An engine that is far behind takes its deltas in stages."""
         applied = self.state.model.applied
@@ -250,8 +283,10 @@ class Updater:
             if goal and (order := identity(goal).order) < identity(version).order:  # a later one may need a restart
                 end = follower.find(order) or msgspec.structs.replace(goal, path=None, on_demand=False)
             stop = await follower.first_stop(applied, end)
+        elif self._loads_without_stop or (goal and not follower.limits_deltas):
+            stop = version
         else:
-            stop = version if self._loads_without_stop or goal else follower.logged_stop(applied, version)
+            stop = await follower.absolute_stop(applied, version, may_grow=self._may_grow(follower))
         return version if stop.manifest in self.state.refusals(stop.stream) else stop
 
     def _judge_stop(self, move: MoveInfo, *, was_stop: bool) -> None:
@@ -264,7 +299,7 @@ class Updater:
         else:
             self._loads_without_stop = max(self._loads_without_stop - 1, 0)
 
-    async def _without_files(self, follower: Follower, version: VersionInfo) -> MoveInfo | str:
+    async def _without_files(self, follower: Follower, version: VersionInfo, *, is_stop: bool) -> MoveInfo | str:
         """Update the model by a delta alone if that saves a wait for its files. Otherwise return why they are used."""
         model = self.state.model
         if (applied := model.applied) is None:
@@ -272,7 +307,7 @@ class Updater:
         if not follower.on_demand:
             may_skip = self.loader.may_skip_files and not (version.proven or self.verifier.starved)
             try:
-                if not may_skip or await follower.delta_problem(applied, version):
+                if not (may_skip or is_stop) or await follower.delta_problem(applied, version):
                     return "this host rebuilds them at each step"
             except LocalError as error:
                 return str(error)

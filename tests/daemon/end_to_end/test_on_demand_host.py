@@ -127,7 +127,8 @@ def test_a_long_chain_and_a_new_layout_rebuild_the_files_and_say_so(run):
     until(lambda: run.files(host).version == 2)
     assert "exceeded 5%" in run.files(host).rebuild_reason
     run.step(host)
-    run.step(host, shards=2)
+    del run.tensors["large.weight"]
+    run.step(host)
     assert run.files(host).version == 4
     assert run.files(host).rebuild_reason.startswith("version 4 has a new layout")
     run.step(host, shards=2)

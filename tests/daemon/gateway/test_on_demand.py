@@ -33,6 +33,7 @@ from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
+from patchswarm.daemon.replica.delta_limit import DeltaLimit
 from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError
@@ -183,7 +184,8 @@ async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_
 
 async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebuild(idle, monkeypatch):
     """Each takes so many steps that the chain is long, one delta would be too large, and retention would delete it."""
-    monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
+    monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
+    monkeypatch.setattr(DeltaLimit, "_room_bytes", lambda *_: 0)
     monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
     node, loop = idle.member.node, asyncio.get_running_loop()
@@ -218,7 +220,8 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
 
 @pytest.mark.parametrize(("failure", "stops"), [(GroupRefusedError, [3]), (GroupNotReadyError, [2, 3])])
 async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(idle, monkeypatch, failure, stops):
-    monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
+    monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
+    monkeypatch.setattr(DeltaLimit, "_room_bytes", lambda *_: 0)
     await idle.start(delta_check=True)
     await idle.serving(1)
     await idle.miss(2, 3)

@@ -1,4 +1,4 @@
-"""How many steps a lagging reader gets at a time, and what is kept for it."""
+"""What is kept for a lagging reader."""
 
 from types import SimpleNamespace
 
@@ -12,28 +12,12 @@ MODEL_BYTES = 10**12
 
 
 def steps(first, last):
-    """Steps with 0.15% changed, four of which fit one delta."""
+    """Steps with 0.15% changed."""
     parts = [SimpleNamespace(size=1_200_000_000)]
     return [
         SimpleNamespace(order=(1, n), version=n, source=b"%d" % (n - 1), target=b"%d" % n, kind=Route.STEP, parts=parts)
         for n in range(first, last + 1)
     ]
-
-
-def test_a_reader_that_gains_ground_keeps_small_deltas_however_often_it_asks():
-    tracker = CatchUp()
-    assert [len(tracker.span(steps(first, 60), MODEL_BYTES)) for first in (1, 1, 1, 5, 9, 59)] == [4, 4, 4, 4, 4, 2]
-
-
-def test_the_lag_stays_bounded_if_many_steps_arrive_during_each_update():
-    tracker, held, newest, lags = CatchUp(), 0, 1, []
-    for _ in range(50):
-        span = tracker.span(steps(held + 1, newest), MODEL_BYTES)
-        tracker.span(steps(newest, newest), MODEL_BYTES)  # another reader is current
-        assert tracker.span(steps(held + 1, newest), MODEL_BYTES) == span
-        held, newest = span[-1].version, newest + 10
-        lags.append(newest - held)
-    assert max(lags) < 30
 
 
 @pytest.fixture

@@ -134,6 +134,9 @@ def test_a_nan_sets_a_version_apart_from_its_rollback(tmp_path, dtype, nan, infi
     good, masked, diverged = of("0" * len(nan)), of(infinity), of(nan)
     assert (good.has_nan, masked, diverged.has_nan) == (False, good, True)
     assert diverged.fingerprint != good.fingerprint
+    for name, matters in ("metrics.json", False), ("tokenizer.json", True):
+        (tmp_path / name).write_text("{}")
+        assert (survey(tmp_path) != diverged) == matters
 
 
 @pytest.mark.parametrize(
