@@ -673,7 +673,11 @@ ALIASES: Final = {
     ),
     "daemon.publish.snapshots": _to("daemon.publish.snapshots", "daemon.publish.bases"),
     "daemon.replica.bootstrap": _to(
-        "daemon.replica.bootstrap", PATIENCE_LOOKS="PATIENCE_POLLS", STRANDED_LOOKS="STRANDED_POLLS"
+        "daemon.replica.bootstrap",
+        "daemon.replica.block_copier",
+        "daemon.compat.joins",
+        PATIENCE_LOOKS="PATIENCE_POLLS",
+        STRANDED_LOOKS="STRANDED_POLLS",
     ),
     "daemon.replica.builder": _to(
         "daemon.replica.building.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"

@@ -475,12 +475,16 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.trainer.tensors.shard_writer": {
         "Writer": _Old(extras="daemon.compat.trainer.WriterMembers write"),
     },
+    "storage.slots.partial_copy": {
+        "PartialCopy": _Old(extras="daemon.compat.joins.PartialCopyMembers advance saved_manifest"),
+    },
     "protocol.chain.planner": {
         "FollowedStream": _Old(
             members="lists_of=metadata_of lists_first=metadata_first",
             arguments="lists_of=metadata_of lists_first=metadata_first",
         ),
         "ChainPlanner": _Old(
+            extras="daemon.compat.joins.PlannerMembers next_for_partial",
             members="wanted_lists=wanted_metadata want_lists=want_metadata way_in_bytes=chain_bytes_left",
             arguments="links=peers series=patches lists_first=metadata_first",
         ),

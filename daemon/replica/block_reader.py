@@ -1,4 +1,4 @@
-"""Serve blocks of this host's slots to peers.
+"""Serve blocks of this host's slots and partial copies to peers.
 
 A block is read by path without any lock and then checked against the signed digest table, so a joining peer never
 delays an update. While a single slot is updated in place, its old blocks are reconstructed from the undo journal.
@@ -10,20 +10,19 @@ import asyncio
 import contextlib
 import os
 import time
-from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES
+from ...storage.block_table import block_table
 from ...storage.errors import SlotGoneError, StorageError
 from ...storage.files import Files
 from ...storage.patch.damage import damage_in_blocks
 from ...storage.slots.disk.state import BACKUP_NAME
 from ...storage.slots.disk.undo import UndoReader
 from ...storage.slots.manager import Slot
-from ...storage.slots.partial_copy import first_blocks
 from ...storage.verify import DIGEST_BYTES
 from .replica import Replica
 
@@ -40,7 +39,6 @@ class _Reading:
 
     replica: Replica
     digests: bytes
-    first_blocks: list[int]
     began_s: float
     last_s: float
     pinned: Slot | None = None
@@ -61,9 +59,11 @@ class BlockReader:
         """
         reading = self._reading.get(manifest) or await self._begin(manifest)
         slot = _find(reading.replica, manifest) if reading else None
-        if reading is None or slot is None or block >= reading.first_blocks[-1]:
+        if reading is None or block >= len(reading.digests) // DIGEST_BYTES:
             return None
         reading.last_s = time.monotonic()
+        if slot is None:
+            return await asyncio.to_thread(reading.replica.reader.partial.block, manifest, block, reading.digests)
         slots = reading.replica.slots
         if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:
             with contextlib.suppress(SlotGoneError):
@@ -80,13 +80,12 @@ class BlockReader:
 
     async def _begin(self, manifest: bytes) -> _Reading | None:
         for replica in self._replicas.values():
-            slot = _find(replica, manifest)
-            if slot is None:
+            if _find(replica, manifest) is None and manifest not in replica.reader.partial:
                 continue
             digests = await replica.metadata.digests_of(manifest)
             if digests is not None and manifest not in self._reading:
                 now_s = time.monotonic()
-                self._reading[manifest] = _Reading(replica, digests, first_blocks(slot.layout), now_s, now_s)
+                self._reading[manifest] = _Reading(replica, digests, now_s, now_s)
                 asyncio.get_running_loop().call_later(IDLE_S, self._expire, manifest)
             return self._reading.get(manifest)
         return None
@@ -111,8 +110,7 @@ def _find(replica: Replica, manifest: bytes) -> Slot | None:
 
 
 def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
-    file = bisect_right(reading.first_blocks, block) - 1
-    offset = (block - reading.first_blocks[file]) * BLOCK_BYTES
+    file, offset, _ = block_table(slot.layout)[block].tolist()
     expected = reading.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES]
     replaced = slot.path / BACKUP_NAME / str(file)
     descriptor = os.open(

@@ -1,8 +1,8 @@
-"""Join a stream by copying blocks from peers' slots, when no patch chain is available or one would cost more.
+"""Decide when to join a stream by copying blocks, and commit the copy.
 
-The copy follows the stream while it grows and survives restarts (see `storage.slots.partial_copy`). It is verified
-against the signed digest table as a whole before it is committed. A local base that matches in part supplies its first
-blocks.
+That is done if the host's own site has a copy, if no patch chain is available, or if one would cost more. The copy
+survives restarts, and is verified against the signed digest table as a whole before it is committed. A local base that
+matches in part supplies its first blocks.
 """
 
 from __future__ import annotations
@@ -10,24 +10,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import deque
-from collections.abc import Iterable
 from typing import Final
 
 import structlog
 
+from ...protocol.chain.shortest_path import plan_route
+from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
-from ...protocol.wire.manifest import Manifest, NodeRecord, Transition
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, SlotsBusyError, StorageError
+from ...protocol.wire.manifest import Manifest, Transition
+from ...storage.errors import (
+    ChunkCorruptError,
+    ChunkMissingError,
+    NotRetainedError,
+    SlotGoneError,
+    SlotsBusyError,
+    StorageError,
+)
 from ...storage.parallel import for_each
 from ...storage.slots.manager import Slot
-from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy
-from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
+from .block_copier import BlockCopier
 from .building.local_base import PartialBase
-from .building.patch_reader import chunk_readers, read_digests, read_layout
 from .replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
@@ -40,19 +45,13 @@ STRANDED_POLLS: Final = 60
 """The same if a chain would be far cheaper."""
 
 RETRY_S: Final = 15.0
-"""Time without progress after which an attempt ends, and the pause before the next. The blocks are kept."""
-
-REFUSED_S: Final = 0.1
-"""Pause after every peer has refused a version: they are about to commit it, or the next one."""
+"""The pause after an attempt has failed, and the time that a neighbor with a copy gets to connect."""
 
 BATCH_BLOCKS: Final = 256
-"""Blocks per round of requests. Each round asks again the peers that refused during the last."""
+"""Blocks that are taken from a local base between two reports of progress."""
 
 _WRITERS: Final = 8
-"""The most blocks that are written at a time, which bounds their memory."""
-
-MAX_SETBACKS: Final = 3
-"""After this many patches in a row that cost every block gained, peers are asked to pin their version."""
+"""The most blocks of a local base that are written at a time, which bounds their memory."""
 
 
 class Bootstrap:
@@ -62,13 +61,18 @@ class Bootstrap:
         self._replica = replica
         self._driver = driver
         self._stream = replica.stream
-        self._copy = PartialCopy(replica.slots.directory / DIRECTORY_NAME, replica.threads)
+        self._copy = replica.reader.partial
+        self._copier = BlockCopier(replica, driver)
+        self._planner = driver.swarm.downloader.planner
+        self._planner.prefers_copy[self._stream] = self._prefers_copy
+        self._has_failed = False  # the last attempt gained nothing, so a snapshot is not held back
 
     async def run(self) -> None:
         """Join whenever it is needed, until cancelled."""
         while True:
             try:
                 await self._join(await self._until_needed())
+                self._has_failed = False
             except (StorageError, ProtocolError, OSError) as error:
                 _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
                 self._replica.failures.report(f"could not copy the checkpoint from peers, will resume: {error}")
@@ -78,33 +82,67 @@ class Bootstrap:
 
     # -- deciding -------------------------------------------------------------------------------------------
 
+    def _prefers_copy(self, chain: tuple[Transition, ...]) -> bool:
+        """Whether this site has a copy that is better than the snapshot with which `chain` begins."""
+        swarm, snapshot = self._driver.swarm, chain[0]
+        state, own = swarm.downloader.inventory.patches.get(snapshot.attempt), swarm.gossip.nodes.get(swarm.node)
+        if self._has_failed or own is None or state is None or 2 * state.stored_bytes() >= size_of(snapshot):
+            return False
+        # A snapshot spreads to many hosts faster than blocks do, but the steps after it cost another pass.
+        is_near = self._planner.near_share(state) > 0.99
+        if is_near and (len(chain) == 1 or state.have.data or self._replica.slots.slots()):
+            return False
+        copies = {
+            head.manifest
+            for node, record in swarm.presence.online().items()
+            if record.site == own.site and node != swarm.node and (record.addresses or own.addresses)
+            if not (is_near and node == snapshot.parts[0].node)
+            for head in record.block_heads
+            if head.stream == self._stream and (head.epoch, head.version) > self._served()
+        }
+        patches = (each for each in swarm.gossip.routes(self._stream) if each.source)
+        return bool(copies) and plan_route(copies, chain[-1].target, patches, size_of) is not None
+
+    def _is_withheld(self) -> bool:
+        following = self._planner.following.get(self._stream)
+        return following is not None and following.is_withheld
+
     async def _until_needed(self) -> PartialBase | None:
         """Return when a copy should be made, with the local base to start it from."""
         is_begun = await asyncio.to_thread(self._copy.directory.exists)
-        polls, served = 0, self._served()
+        polls, served, since_s = 0, self._served(), time.monotonic()
         while True:
             await asyncio.sleep(LOOK_S)
             if self._replica.versions.awaits_base:
+                since_s = time.monotonic()
                 continue
             if (base := self._replica.base.take_partial()) is not None and await self._finds_source():
                 return base
-            if is_begun and self._can_join():
+            if self._is_withheld():
+                self._planner.plan(self._stream)  # neighbors may have offered the snapshot since
+            has_chain = is_begun and self._driver.view.chain_bytes_left(self._stream) is not None
+            if is_begun and self._can_join() and not (has_chain and self._has_failed):
                 return None
-            if (
-                is_begun
-                and self._driver.view.chain_bytes_left(self._stream) is not None
-                and self._driver.swarm.gossip.head(self._stream)
-            ):
+            if has_chain and not self._is_withheld():
                 await finish(asyncio.to_thread(self._copy.remove))  # only a chain is on offer, and it needs the space
                 is_begun = False
-            polls = polls + 1 if served == self._served() and self._is_stuck() else 0
-            served = self._served()
-            if polls >= STRANDED_POLLS or (polls >= PATIENCE_POLLS and not self._is_last_resort()):
+            if not self._is_withheld():
+                since_s = time.monotonic()
+            elif time.monotonic() - since_s > RETRY_S:
+                self._has_failed = True
+            if served != self._served():
+                polls, served, self._has_failed = 0, self._served(), False
+            polls = polls + 1 if self._is_stuck() else 0
+            if polls and polls >= self._patience():
                 return None
 
-    def _is_last_resort(self) -> bool:
-        """Whether a chain is worth a long wait: this host has a version, or the head would have to relay the blocks."""
-        return bool(self._replica.slots.slots()) or not self._newest_of(self._neighbors())
+    def _patience(self) -> int:
+        """Return the polls to wait. A chain is worth many if this host has a version, or no peer has a whole copy."""
+        has_slots = bool(self._replica.slots.slots())
+        if self._is_withheld():
+            return 2 * PATIENCE_POLLS if has_slots else 1
+        heads = (head for peer in self._driver.swarm.connected() if peer.record for head in peer.record.all_heads)
+        return STRANDED_POLLS if has_slots or all(head.stream != self._stream for head in heads) else PATIENCE_POLLS
 
     async def _finds_source(self) -> bool:
         """Wait briefly for a peer with the blocks that the base lacks. Without one, a snapshot is downloaded."""
@@ -126,19 +164,22 @@ class Bootstrap:
 
     def _can_join(self) -> bool:
         """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
-        if self._stream in self._driver.swarm.downloader.planner.seeding or self._replica.slots.is_updating_in_place:
+        if self._stream in self._planner.seeding or self._replica.slots.is_updating_in_place:
             return False
-        offered = self._driver.view.manifest(self._newest_offered())
-        return (
-            offered is not None
-            and (offered.epoch, offered.version) > self._served()
-            and self._replica.schedule.rebuilding is None
-        )
+        newest = max(map(self._copier.order, self._copier.offered()), default=(0, 0))
+        return newest > self._served() and self._replica.schedule.rebuilding is None
 
     def _is_stuck(self) -> bool:
         latest, cost = self._driver.swarm.gossip.head(self._stream), self._driver.view.chain_bytes_left(self._stream)
         if latest is None:
             return False
+        if self._is_withheld():
+            patches = self._driver.swarm.downloader.inventory.patches.values()
+            if any(
+                not (p.source or p.missing_meta() or p.is_evicted) and p.named < (p.expected() or 0) for p in patches
+            ):
+                return False  # an index is still loading, and may show that most of the snapshot is here
+            return bool(self._copier.offered(within_site=True)) and self._can_join()
         if self._replica.slots.slots():
             return cost is None and self._can_join()
         return (cost is None or cost > latest.size) and not self._replica.versions.compares_base and self._can_join()
@@ -147,15 +188,14 @@ class Bootstrap:
 
     async def _join(self, base: PartialBase | None = None) -> None:
         driver, replica, copy = self._driver, self._replica, self._copy
-        saved = await asyncio.to_thread(copy.saved_manifest)
+        copier, resumed = self._copier, None
         try:
-            await self._open(saved if self._has_metadata(saved) else base.manifest if base else self._newest_offered())
-            if base is not None:
-                await self._copy_from(base)
-            _log.info("fetching blocks", stream=self._stream, version=self._manifest().version, resumed=copy.present)
-            await self._download()
+            await self._open(base)
+            resumed = copy.present
+            _log.info("fetching blocks", stream=self._stream, version=copier.order(copy.manifest)[1], resumed=resumed)
+            await copier.complete()
             async with replica.exclusive():
-                manifest = self._manifest()
+                manifest = copier.manifest(copy.manifest)
                 if (manifest.epoch, manifest.version) > self._served():
                     replica.rebuilt(copy.manifest)
                     slot = await finish(asyncio.to_thread(self._commit, manifest))
@@ -172,22 +212,28 @@ class Bootstrap:
                     replica.rebuilds.built()
             await finish(asyncio.to_thread(copy.remove))
         finally:
+            self._has_failed = resumed is None or copy.present <= resumed
+            self._copier = BlockCopier(replica, driver)
             copy.close()
+            driver.set_joining(self._stream, None)
             driver.view.joins.pop(self._stream, None)
             driver.follow_partial(self._stream, b"")
 
-    async def _open(self, name: bytes) -> None:
-        """Start from version `name`, with whatever blocks of it are on disk."""
-        self._driver.follow_partial(self._stream, name)
-        deadline_s = time.monotonic() + RETRY_S
-        while (patch := self._driver.view.transition_to(self._stream, name)) is None:
-            if any(peer.requests for peer in self._driver.swarm.connected()):
-                deadline_s += REFUSED_S * 0.9  # a large digest table on a slow link gets up to ten times as long
-            if time.monotonic() > deadline_s:
-                raise StorageError(f"timed out fetching metadata for version {self._manifest(name).version}")
-            await asyncio.sleep(REFUSED_S)
-        async with self._replica.exclusive():
-            await finish(asyncio.to_thread(self._allocate, patch))
+    async def _open(self, base: PartialBase | None) -> None:
+        """Choose the version to copy, and keep what an earlier attempt and the local base have."""
+        replica, copy, copier = self._replica, self._copy, self._copier
+        async with replica.exclusive():
+            await finish(asyncio.to_thread(self._drop_standby))
+        saved = await asyncio.to_thread(copy.saved_versions)
+        saved = [name for name in saved if self._driver.view.transition_to(self._stream, name)]
+        await copier.aim_at(saved[-1] if saved else base.manifest if base else copier.target())
+        for name in saved[:-1]:
+            with contextlib.suppress(NotRetainedError):
+                await finish(asyncio.to_thread(copy.recognize, name, *await replica.reader.metadata(name)))
+        if base is not None:
+            await self._copy_from(base)
+        if base is not None or replica.slots.mark.is_above(copier.order(copy.manifest)):
+            await copier.aim_at(copier.target())
 
     async def _copy_from(self, base: PartialBase) -> None:
         """Take every missing block that the local base has."""
@@ -199,126 +245,17 @@ class Bootstrap:
 
         missing = copy.missing(len(copy.digests))
         for at in range(0, len(missing), BATCH_BLOCKS):
-            self._show_progress()
+            self._copier.show_progress()
             writers = min(self._replica.threads, _WRITERS)
             await finish(asyncio.to_thread(for_each, take, missing[at : at + BATCH_BLOCKS], writers))
 
-    async def _download(self) -> None:
-        """Alternate between fetching blocks and applying new patches until the copy is complete and verified."""
-        copy, driver = self._copy, self._driver
-        progress_s, before, setbacks = time.monotonic(), copy.present, 0
-        while True:
-            self._show_progress()
-            missing, pin = copy.missing(BATCH_BLOCKS), setbacks >= MAX_SETBACKS
-            stays = bool(missing) and self._is_at_rest() and time.monotonic() - progress_s < RETRY_S
-            if not missing and self._may_commit():
-                if await finish(asyncio.to_thread(copy.verify)):
-                    return
-            elif missing and (pin or stays or not self._next_patch()) and await self._fetch(missing, pin=pin):
-                progress_s = time.monotonic()
-            elif not stays and (patch := self._next_patch()):
-                has_gained = copy.present > before
-                await finish(asyncio.to_thread(self._advance, patch))
-                driver.follow_partial(self._stream, copy.manifest)
-                if has_gained:
-                    setbacks = setbacks + 1 if copy.present <= before else 0
-                before, progress_s = copy.present, time.monotonic()
-            elif time.monotonic() - progress_s < RETRY_S or driver.view.chain_bytes_left(self._stream):
-                await asyncio.sleep(REFUSED_S)
-            elif self._newest_offered() != copy.manifest and self._can_join():  # no patch leads on from this version
-                await self._open(self._newest_offered())
-                before, progress_s = copy.present, time.monotonic()
-            else:
-                raise StorageError(f"no connected peer serves blocks of version {self._manifest().version}")
-
-    def _is_at_rest(self) -> bool:
-        """Whether a peer that rebuilds on demand has the copy's version, and so has no blocks of the next one."""
-        swarm = self._driver.swarm
-        return any(swarm.gossip.nodes[peer.node].on_demand for peer in swarm.blocks.holders(self._copy.manifest))
-
-    def _may_commit(self) -> bool:
-        """Whether the copy's version can take a slot. If this host has served a later one, patches come first."""
-        manifest, slots = self._manifest(), self._replica.slots
-        return slots.on_demand or not slots.mark.is_above((manifest.epoch, manifest.version))
-
-    async def _fetch(self, missing: list[int], *, pin: bool) -> int:
-        """Download one round of blocks, writing several at a time. Returns how many came."""
-        copy = self._copy
-        writes: deque[asyncio.Future[None]] = deque()
-
-        async def write(block: int, data: Body) -> None:
-            writes.append(asyncio.ensure_future(asyncio.to_thread(copy.write, block, data)))
-            while writes and (writes[0].done() or len(writes) > min(self._replica.threads, _WRITERS)):
-                await finish(writes.popleft())
-                self._show_progress()
-
-        try:
-            count = await self._driver.peers.blocks.download(copy.manifest, missing, copy.digests, write, pin=pin)
-            while writes:
-                await finish(writes.popleft())
-        finally:
-            await finish(asyncio.gather(*writes, return_exceptions=True))  # the copy must be left alone afterwards
-        return count
-
-    def _show_progress(self) -> None:
-        self._driver.view.joins[self._stream] = (
-            self._manifest().version,
-            self._copy.present_bytes,
-            self._copy.layout.size,
-        )
-
-    def _newest_offered(self) -> bytes:
-        """Return the newest version that a connected peer advertises. The latest one may have died with its origin.
-
-        If no peer is ahead of this host, any online node counts whose blocks a seeding head could relay.
-        """
-        swarm, direct = self._driver.swarm, self._newest_of(self._neighbors())
-        if direct and (self._manifest(direct).epoch, self._manifest(direct).version) > self._served():
-            return direct
-        heads = {patch.parts[0].node for patch in swarm.gossip.routes(self._stream)}
-        relays = (peer.record for peer in swarm.connected() if peer.node in heads and peer.speaks(2))
-        if any(record and self._stream in record.seeding for record in relays):
-            return self._newest_of(swarm.presence.online().values())
-        return direct
-
-    def _neighbors(self) -> list[NodeRecord]:
-        return [peer.record for peer in self._driver.swarm.connected() if peer.record]
-
-    def _newest_of(self, records: Iterable[NodeRecord]) -> bytes:
-        manifests = self._driver.swarm.gossip.manifests
-        names = {head.manifest for record in records for head in record.block_heads}
-        known = [name for name in names if name in manifests and manifests[name].stream == self._stream]
-        return max(known, key=lambda name: (manifests[name].epoch, manifests[name].version), default=b"")
-
-    def _has_metadata(self, name: bytes) -> bool:
-        return (
-            self._driver.view.manifest(name) is not None
-            and self._driver.view.transition_to(self._stream, name) is not None
-        )
-
-    def _next_patch(self) -> Transition | None:
-        return self._driver.swarm.downloader.planner.next_for_partial(self._stream)
-
-    def _manifest(self, name: bytes | None = None) -> Manifest:
-        manifest = self._driver.view.manifest(self._copy.manifest if name is None else name)
-        if manifest is None:
-            raise StorageError("the version being copied is no longer announced")
-        return manifest
-
     # -- in threads -----------------------------------------------------------------------------------------
 
-    def _allocate(self, patch: Transition) -> None:
-        slots, store = self._replica.slots, self._replica.store
+    def _drop_standby(self) -> None:
+        slots = self._replica.slots
         for standby in (slot for slot in slots.slots() if slot.twin):  # the copy takes its space
             with contextlib.suppress(SlotGoneError, SlotsBusyError):
                 slots.inventory.drop(standby)
-        self._copy.open(patch.target, read_layout(store, patch), read_digests(store, patch))
-
-    def _advance(self, patch: Transition) -> None:
-        store = self._replica.store
-        self._copy.advance(
-            patch.target, read_layout(store, patch), read_digests(store, patch), chunk_readers(store, patch)
-        )
 
     def _commit(self, manifest: Manifest) -> Slot:
         self._copy.close()

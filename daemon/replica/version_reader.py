@@ -34,7 +34,7 @@ from ...storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedE
 from ...storage.parallel import for_each
 from ...storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
 from ...storage.slots.manager import StreamSlots
-from ...storage.slots.partial_copy import first_blocks
+from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy, first_blocks
 from ...storage.verify import DIGEST_BYTES, block_digest
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
@@ -72,6 +72,8 @@ class VersionReader:
         self._driver = driver
         self.threads = threads
         self.window_blocks = min(_THREAD_BLOCKS * threads, _MOST_BLOCKS)
+        self.partial = PartialCopy(slots.directory / DIRECTORY_NAME, threads)
+        """The copy that a join fills."""
         self.patches = PatchSupply(slots.stream, driver, store, threads)
 
     async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
@@ -209,7 +211,9 @@ class Reading:
         self.digests = digests
         self._reader = reader
         self._kept = kept
-        self._within_site = within_site
+        self.within_site = within_site
+        self.later_bytes = 0
+        """What later calls will read. The more, the longer a chain from a near copy is worth preparing."""
         self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
         self._history: Replay | None = None
         self._unreachable: set[bytes] = set()
@@ -240,7 +244,7 @@ class Reading:
 
     async def _read(self, extents: Wanted, sink: Sink, copies: Sequence[Copy], *, whole: bool) -> list[int]:
         """Read numbered extents a window at a time. If they are `whole` blocks, each is verified."""
-        missing, size_bytes = list[int](), sum(size for *_, size in extents.values())
+        missing, size_bytes = list[int](), self.later_bytes + sum(size for *_, size in extents.values())
         for left in _windows(extents, self._reader.window_blocks):
             tried, tries = set[Copy](), Counter[Distance]()
             while left:
@@ -250,7 +254,7 @@ class Reading:
                     for copy in (*copies, *self._reader.copies(self.manifest))
                     if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
                     if copy.manifest not in self._unreachable
-                    if not (self._within_site and copy.distance is Distance.FAR)
+                    if not (self.within_site and copy.distance is Distance.FAR)
                 }
                 if not costs:
                     break

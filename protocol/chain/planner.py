@@ -111,6 +111,7 @@ class ChainPlanner:
         """Stop planning for a stream and release the space reserved for it."""
         self.following.pop(stream, None)
         self.mirrored.pop(stream, None)
+        self.prefers_copy.pop(stream, None)
         self.room(stream, 0, 0)
 
     def obtainable_chain(self, stream: str, held: frozenset[bytes], target: bytes) -> tuple[Transition, ...] | None:
@@ -129,12 +130,6 @@ class ChainPlanner:
         if following is not None:
             following.partial, following.announced = manifest, None
             self.plan(stream)
-
-    def next_for_partial(self, stream: str) -> Transition | None:
-        """Return the next patch for the partial copy if it is completely stored."""
-        following = self.following.get(stream)
-        route = following.route if following is not None and following.partial else None
-        return route[0] if route and self._is_here(route[0].attempt) else None
 
     def mark_bad(self, stream: str, attempt: bytes) -> None:
         """Exclude a patch from all chains, because it failed to apply to a verified base."""
@@ -202,8 +197,7 @@ class ChainPlanner:
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
         """Return the cheapest chain to the latest version, or a started one to `aim` if that has less left."""
         if following.partial:
-            patches = [each for each in self._gossip.routes(following.stream) if each.source]
-            return plan_route({following.partial}, target, patches, self._cost, frozenset(following.bad))
+            return self._chain_to(target, following)
         route = self._chain_to(target, following)
         is_late = target != following.newest and route is not None and self._has_begun(route)
         if route is not None:  # otherwise the manifest has arrived before its patch record
@@ -235,10 +229,13 @@ class ChainPlanner:
 
     def _chain_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
         known, bad = list(self._gossip.routes(following.stream)), frozenset(following.bad)
-        cheapest = plan_route(following.held, target, known, self._cost, bad)
+        held = following.held
+        if following.partial:
+            held, known = frozenset((following.partial,)), [each for each in known if each.source]
+        cheapest = plan_route(held, target, known, self._cost, bad)
         if not self.prefers_steps or following.is_cramped or all(patch.kind is Route.STEP for patch in cheapest or ()):
             return cheapest
-        steps = plan_route(following.held, target, [each for each in known if each.kind is Route.STEP], self._cost, bad)
+        steps = plan_route(held, target, [each for each in known if each.kind is Route.STEP], self._cost, bad)
         limit = min(_STEPS_WORTH * self._bytes_left_of(cheapest) + 1, _UNOBTAINABLE)
         return steps if steps is not None and self._bytes_left_of(steps) < limit else cheapest
 

@@ -1,25 +1,26 @@
 """Assemble a checkpoint from blocks while newer versions keep arriving.
 
-All blocks of a partial copy belong to one version. When peers move on, the patch to the next version is applied to the
-blocks that are already here, and the download continues at that version. So no peer has to keep an old version.
+The files have the layout of one version, the target. When the target changes, the blocks that are here stay as they
+are, and each remembers its own version. They are the source from which their successors are made.
 
-Only the version's manifest digest is saved. After a restart or a crash, hashing tells which blocks are here.
+Only the versions' manifest digests are saved. After a restart or a crash, hashing tells which blocks are here.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
-from ...protocol.codec.decode.batches import write_chunk
-from ...protocol.codec.format.record import Reader, Record
 from ...protocol.codec.kernels.memory import address_of
-from ...protocol.errors import BaseMismatchError
+from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ..block_table import block_table
 from ..checkpoint.mapped_files import MappedFiles
 from ..files import Files, make_folders, remove_file, remove_tree
 from ..memory_map import prefault
@@ -30,13 +31,15 @@ from .disk.relayout import make_anew
 DIRECTORY_NAME: Final = ".join"
 _MANIFEST_NAME: Final = ".patchswarm-manifest"
 _NEW_NAME: Final = ".patchswarm-new"
+_MOST_ASIDE: Final = 128
+"""The most overwritten blocks that are kept in memory."""
 
 
 class PartialCopy:
     """The files of one version under `directory`, of which only some blocks are present. All methods block.
 
-    `write` may run in several threads at once; the other methods run alone. They raise StorageError or OSError, after
-    which `open` recovers what is intact.
+    `read` and `write` may run in several threads at once, and `block` at any time. The other methods run alone. They
+    raise StorageError or OSError, after which `close` and `open` recover what is intact.
     """
 
     def __init__(self, directory: Path, threads: int) -> None:
@@ -47,18 +50,24 @@ class PartialCopy:
         self._files = Files()
         self._mapped = MappedFiles(directory, Layout(()), self._files, writable=True)
         self._blocks: list[tuple[int, int, int]] = []
-        self._first_blocks = [0]  # of each file, then the total
-        self._present = np.zeros(0, bool)
-        self._may_be_ahead = False  # a crash in `advance` leaves blocks of the next version
+        self._versions: dict[bytes, tuple[int, Layout]] = {}  # each with the number that stands for it in `_held`
+        self._held = np.zeros(0, np.int64)  # each block's version
+        self._hashes = np.zeros((0, DIGEST_BYTES), np.uint8)  # each block's digest, where it is known
+        self._present = np.zeros(0, bool)  # whether a block is of the target, or will be made from what is here
+        self._aside: dict[int, bytes] = {}
+        self._matches: dict[bytes, NDArray[np.bool_]] = {}  # by version; an unchanged block is of several
+
+    def __contains__(self, manifest: bytes) -> bool:
+        return manifest in self._versions
 
     @property
     def layout(self) -> Layout:
-        """The layout of the current version."""
+        """The layout of the target."""
         return self._mapped.layout
 
     @property
     def present(self) -> int:
-        """The number of blocks that are here."""
+        """The number of blocks that are here, at any version."""
         return int(np.count_nonzero(self._present))
 
     @property
@@ -67,59 +76,112 @@ class PartialCopy:
         return self.layout.size * self.present // max(len(self._blocks), 1)
 
     def missing(self, limit: int) -> list[int]:
-        """Return the numbers of the first `limit` missing blocks."""
-        return [int(block) for block in np.flatnonzero(~self._present)[:limit]]
+        """Return the numbers of `limit` missing blocks. Files of one block come first, since steps replace them."""
+        blocks = np.flatnonzero(~self._present)
+        is_small = self.layout.derived(_is_whole_file)[blocks]
+        return [int(block) for block in np.concatenate((blocks[is_small], blocks[~is_small]))[:limit]]
 
-    def saved_manifest(self) -> bytes:
-        """Return the version of the files that an earlier attempt left, or b"" if there are none."""
+    def versions(self) -> set[bytes]:
+        """Return the versions of the blocks that are here."""
+        numbers = np.unique(self._held[self._present])
+        return {name for name, (number, _) in self._versions.items() if number in numbers}
+
+    def held_at(self, manifest: bytes, among: list[int] | None = None) -> list[int]:
+        """Return the numbers of the blocks that are here at one version."""
+        blocks = np.arange(len(self._blocks)) if among is None else np.array(among, np.int64)
+        return [
+            int(each) for each in blocks[self._present[blocks] & (self._held[blocks] == self._versions[manifest][0])]
+        ]
+
+    def saved_versions(self) -> list[bytes]:
+        """Return the versions of the blocks that an earlier attempt left. The last was its target."""
         try:
-            return (self.directory / _MANIFEST_NAME).read_bytes()
+            saved = (self.directory / _MANIFEST_NAME).read_bytes()
         except FileNotFoundError:
-            return b""
+            return []
+        return [saved[at : at + DIGEST_BYTES] for at in range(0, len(saved), DIGEST_BYTES)]
 
     def open(self, manifest: bytes, layout: Layout, digests: bytes) -> None:
-        """Allocate the files of a version, keeping every block on disk that matches its digest table."""
-        self._may_be_ahead = self.saved_manifest() == manifest
-        reused = self._allocate(layout)
-        self._set_version(manifest, digests)
-        self._check(block for file in reused for block in range(*self._first_blocks[file : file + 2]))
+        """Make a version the target, and allocate its files. The files that keep their size keep their blocks."""
+        earlier = self.versions() if self._versions else set(self.saved_versions())
+        if not self._versions or layout != self.layout:
+            before, arrays = self.layout, (self._held, self._hashes, self._present)
+            reused = self._allocate(layout)
+            if self._versions:
+                old, new = _same_blocks(before, layout)
+                self._held[new], self._hashes[new], self._present[new] = (each[old] for each in arrays)
+                blocks = np.arange(len(self._blocks))
+                self._matches = {name: np.isin(blocks, new[each[old]]) for name, each in self._matches.items()}
+            else:
+                self._hash(np.flatnonzero(np.isin(block_table(layout)[:, 0], reused)))
+        self.manifest, self.digests = manifest, digests
+        self.recognize(manifest, layout, digests)
+        (self.directory / _NEW_NAME).write_bytes(b"".join([*sorted(earlier - {manifest}), manifest]))
+        self._files.rename(self.directory / _NEW_NAME, self.directory / _MANIFEST_NAME)
+
+    def recognize(self, manifest: bytes, layout: Layout, digests: bytes) -> None:
+        """Note which blocks are of a version. Those that the target has too count as the target's."""
+        number, _ = self._versions.setdefault(manifest, (len(self._versions), layout))
+        theirs, own = _same_blocks(layout, self.layout)
+        found = own[(self._hashes[own] == _table(digests)[theirs]).all(axis=1)]
+        self._matches[manifest] = np.isin(np.arange(len(self._blocks)), found)
+        found = found if manifest == self.manifest else found[~self._present[found]]
+        self._held[found], self._present[found] = number, True
 
     def write(self, block: int, data: bytes | bytearray | memoryview) -> None:
         """Store a block that the caller has verified."""
         file, offset, size = self._blocks[block]
         prefault(address_of(self._mapped.view(file, offset, size)), size)  # `view` also checks the file
         self._mapped.writable(file)[offset : offset + size] = np.frombuffer(data, np.uint8)
-        self._present[block] = True
+        self._hashes[block], self._held[block] = _table(self.digests)[block], self._versions[self.manifest][0]
+        self._present[block] = self._matches[self.manifest][block] = True
 
-    def advance(
-        self, manifest: bytes, layout: Layout, digests: bytes, chunks: Iterable[Callable[[], bytes | memoryview]]
-    ) -> None:
-        """Move to a later version by applying its patch to the present blocks. `chunks` read the patch's contents.
+    def give_up(self, blocks: Iterable[int]) -> None:
+        """Count blocks of earlier versions as missing. They can be read until they are overwritten."""
+        self._present[list(blocks)] = False
 
-        A block is lost if its file changes shape, or if a record spans it and a missing block.
-        """
-        if layout != self.layout:
-            before = dict(zip(self.layout.files, np.split(self._present, self._first_blocks[1:]), strict=False))
-            for number in self._allocate(layout):
-                if layout.files[number] in before:
-                    self._present[slice(*self._first_blocks[number : number + 2])] = before[layout.files[number]]
-        lost: list[int] = []
-        for_each(lambda read: lost.extend(self._apply(read())), chunks, self._threads)
-        self._present[lost] = False
-        self._set_version(manifest, digests)
-        if self._may_be_ahead:
-            self._may_be_ahead = False
-            self._check(self.missing(len(self._blocks)))
+    def locate(self, manifest: bytes, file: int, offset: int) -> int | None:
+        """Return the number of the block that was written with a byte of some version, or None."""
+        first = self.layout.derived(_firsts).get(_identity(self._versions[manifest][1], file))
+        block = None if first is None else first + offset // BLOCK_BYTES
+        return block if block is not None and self._matches[manifest][block] else None
+
+    def read(self, manifest: bytes, file: int, offset: int, size: int) -> bytes | None:
+        """Return a range within one block of some version, unverified, or None if it is not here."""
+        if (block := self.locate(manifest, file, offset)) is None:
+            return None
+        return (self._aside.get(block) or self._pread(block))[offset % BLOCK_BYTES :][:size]
+
+    def block(self, manifest: bytes, number: int, digests: bytes) -> bytes | None:
+        """Return a block of the version with this digest table, verified, or None if it is not here."""
+        try:
+            data = self.read(manifest, *block_table(self._versions[manifest][1])[number].tolist())
+        except (LookupError, OSError):  # the copy may be changing its files, or have ended
+            return None
+        return data if data is not None and digests.startswith(digest(data), number * DIGEST_BYTES) else None
+
+    def set_aside(self, blocks: Iterable[int]) -> None:
+        """Keep blocks that are about to be overwritten readable until `release`."""
+        for block in blocks:
+            if block not in self._aside and len(self._aside) < _MOST_ASIDE:
+                self._aside[block] = self._pread(block)
+
+    def release(self, is_needed: Callable[[int], bool]) -> None:
+        """Forget the blocks that were set aside and are no longer needed."""
+        self._aside = {block: data for block, data in self._aside.items() if is_needed(block)}
 
     def verify(self) -> bool:
-        """Hash every block and mark wrong ones as missing. Returns whether the version is complete."""
-        self._check(range(len(self._blocks)))
+        """Hash every block and mark those that are not of the target as missing. Returns whether it is complete."""
+        self._hash(np.arange(len(self._blocks)))
+        self._present[:] = False
+        self.recognize(self.manifest, self.layout, self.digests)
         self._mapped.check()
         return bool(self._present.all())
 
     def close(self) -> None:
         """Unmap the files and leave them on disk."""
         self._mapped.close()
+        self._versions, self._matches, self._aside = {}, {}, {}
 
     def remove(self) -> None:
         """Delete whatever is left in the directory."""
@@ -128,7 +190,7 @@ class PartialCopy:
 
     def _allocate(self, layout: Layout) -> list[int]:
         """Make the directory hold exactly the files of `layout`. Returns the numbers of those that existed."""
-        self.close()
+        self._mapped.close()
         make_folders(self._files, self.directory)
         sizes = {self.directory / file.path: file.size for file in layout.files}
         for path in sorted(self.directory.rglob("*"), reverse=True):
@@ -150,48 +212,43 @@ class PartialCopy:
         for_each(create, sorted(set(range(len(sizes))).difference(reused)), self._threads)
         self._mapped = MappedFiles(self.directory, layout, self._files, writable=True)
         self._blocks = list(layout.blocks())
-        self._first_blocks = first_blocks(layout)
+        self._held, self._aside = np.zeros(len(self._blocks), np.int64), {}
+        self._hashes = np.zeros((len(self._blocks), DIGEST_BYTES), np.uint8)
         self._present = np.zeros(len(self._blocks), bool)
         return reused
 
-    def _set_version(self, manifest: bytes, digests: bytes) -> None:
-        self.manifest, self.digests = manifest, digests
-        (self.directory / _NEW_NAME).write_bytes(manifest)
-        self._files.rename(self.directory / _NEW_NAME, self.directory / _MANIFEST_NAME)
+    def _hash(self, blocks: NDArray[np.int64]) -> None:
+        self._hashes[blocks] = hash_blocks(self._mapped, blocks, self._threads)
 
-    def _check(self, blocks: Iterable[int]) -> None:
-        numbers = np.fromiter(blocks, np.int64)
-        expected = np.frombuffer(self.digests, np.uint8).reshape(-1, DIGEST_BYTES)[numbers]
-        self._present[numbers] = (hash_blocks(self._mapped, numbers, self._threads) == expected).all(axis=1)
+    def _pread(self, block: int) -> bytes:
+        file, offset, size = self._blocks[block]
+        with (self.directory / self.layout.files[file].path).open("rb", buffering=0) as opened:
+            return os.pread(opened.fileno(), size, offset)
 
-    def _apply(self, chunk: bytes | memoryview) -> list[int]:
-        """Apply the records whose blocks are all present. Returns the blocks that the others leave out of date."""
-        reader = Reader(chunk)
-        tables = reader.tables()
-        parts = [chunk[: reader.offset]]
-        applied: list[int] = []
-        skipped: list[int] = []
-        while not reader.done:
-            start = reader.offset
-            blocks = self._blocks_of(reader.record(tables))
-            if self._present[blocks].all():
-                parts.append(chunk[start : reader.offset])
-                applied += blocks
-            else:
-                skipped += blocks
-        try:
-            write_chunk(b"".join(parts), self._mapped)
-        except BaseMismatchError:
-            return skipped + applied
-        return skipped
 
-    def _blocks_of(self, record: Record) -> list[int]:
-        blocks: set[int] = set()
-        for region, offset, size in record.segments:
-            file, at = self._mapped.table.place(region, offset, size)
-            first = self._first_blocks[file]
-            blocks.update(range(first + at // BLOCK_BYTES, first + (at + size - 1) // BLOCK_BYTES + 1))
-        return list(blocks)
+def _table(digests: bytes) -> NDArray[np.uint8]:
+    return np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES)
+
+
+def _identity(layout: Layout, file: int) -> tuple[str, int]:
+    return layout.files[file].path, layout.files[file].size
+
+
+def _firsts(layout: Layout) -> dict[tuple[str, int], int]:
+    """Return each file's first block, by its path and size."""
+    return {_identity(layout, file): first for file, first in enumerate(first_blocks(layout)[:-1])}
+
+
+def _is_whole_file(layout: Layout) -> NDArray[np.bool_]:
+    return np.array([file.size <= BLOCK_BYTES for file in layout.files], bool)[block_table(layout)[:, 0]]
+
+
+def _same_blocks(one: Layout, other: Layout) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the numbers in each layout of the blocks of the files that have the same path and size in both."""
+    firsts = np.array([other.derived(_firsts).get(each, -1) for each in one.derived(_firsts)], np.int64)
+    files, offsets, _ = block_table(one).T
+    found = np.flatnonzero(firsts[files] >= 0)
+    return found, (firsts[files] + offsets // BLOCK_BYTES)[found]
 
 
 def first_blocks(layout: Layout) -> list[int]:

@@ -1,0 +1,51 @@
+"""Keep released names for joins by blocks that the daemon no longer uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from ...protocol.ids import digest
+from ...protocol.wire.layout import Layout
+from ...protocol.wire.manifest import Transition
+from ...storage.patch.replay import Hop, Replay
+from ...storage.verify import DIGEST_BYTES
+
+MAX_SETBACKS: Final = 3
+"""This limit has no effect."""
+
+_WINDOW_BLOCKS: Final = 64
+
+
+class PartialCopyMembers:
+    """Lent to `PartialCopy`."""
+
+    def saved_manifest(self: Any) -> bytes:
+        """Return the version of the files that an earlier attempt left, or b"" if there are none."""
+        return b"".join(self.saved_versions()[-1:])
+
+    def advance(
+        self: Any, manifest: bytes, layout: Layout, digests: bytes, chunks: Iterable[Callable[[], memoryview]]
+    ) -> None:
+        """Move to a later version by applying its patch to the present blocks. Those that it cannot make are lost."""
+        source, replay = self.manifest, Replay(self.layout, [Hop(self.layout, layout, list(chunks))], 1)
+        self.open(manifest, layout, digests)
+        blocks, extents = self.held_at(source), list(layout.blocks())
+        self.give_up(blocks)
+        for at in range(0, len(blocks), _WINDOW_BLOCKS):
+            some = blocks[at : at + _WINDOW_BLOCKS]
+            made = replay.make([extents[block] for block in some], partial(self.read, source))
+            for block, data in zip(some, made, strict=True):
+                if data is not None and digests.startswith(digest(data.data), block * DIGEST_BYTES):
+                    self.write(block, data.data)
+
+
+class PlannerMembers:
+    """Lent to `ChainPlanner`."""
+
+    def next_for_partial(self: Any, stream: str) -> Transition | None:
+        """Return the next patch for the partial copy if it is completely stored."""
+        following = self.following.get(stream)
+        route = following.route if following is not None and following.partial else None
+        return route[0] if route and self._is_here(route[0].attempt) else None

@@ -1,0 +1,248 @@
+"""Fill a partial copy with blocks of one recent version, from copies at any version.
+
+The target stays fixed as long as its blocks can be made, so each is written once. That ends if the sources move on by
+steps that cannot be taken backwards. The copy then goes on at a later version, and the earlier blocks are brought
+forward in one pass at the end. No peer has to keep an old version.
+
+Of the hosts that join an empty site together, the first to have started takes blocks from other sites. The others read
+its partial copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from ...protocol.gossip.presence import downloads
+from ...protocol.wire.layout import BLOCK_BYTES
+from ...protocol.wire.manifest import Head, Manifest, NodeRecord
+from ...storage.block_table import block_table
+from ...storage.errors import NotRetainedError, StorageError
+from ...storage.patch.replay import Replay
+from ...storage.slots.partial_copy import PartialCopy
+from ..net.driver import SwarmDriver
+from ..runtime.threads import finish
+from .copies import Copy, Distance, copies_elsewhere
+from .replica import Replica
+from .version_reader import Reading
+
+STALL_S: Final = 15.0
+"""After this long without a block, other sites are asked too. After as long again, the attempt ends."""
+
+REFUSED_S: Final = 0.1
+"""Pause after no copy gave some blocks. Peers may be about to commit their version, or the next one."""
+
+_LEADER_RATE: Final = 4 << 20
+"""A joining neighbor that supplies fewer bytes per second is no longer waited for."""
+
+_GUESSES: Final = 3
+"""Node records lag behind the slots, so after a refusal this many of the newest versions are tried as well."""
+
+
+class _Run(NamedTuple):
+    """Blocks that can be made from the blocks `needs`, which the partial copy has at the version `source`."""
+
+    source: bytes
+    blocks: list[int]
+    needs: frozenset[int]
+
+
+class BlockCopier:
+    """One attempt to complete a stream's partial copy. Its methods raise StorageError, ProtocolError or OSError."""
+
+    def __init__(self, replica: Replica, driver: SwarmDriver) -> None:
+        self._replica = replica
+        self._driver = driver
+        self._swarm = driver.swarm
+        self._stream = replica.stream
+        self._reader = replica.reader
+        self._copy = replica.reader.partial
+        self._runs: list[_Run] = []
+        self._planned: set[bytes] = set()  # the earlier versions whose blocks are in `_runs`
+        self._of_joiners: dict[bytes, None] = {}  # the latest versions of the neighbors' partial copies
+        self._passed_over: set[bytes] = set()
+        self._has_stalled = False
+        self._progress_s = self._window_s = time.monotonic()
+
+    # -- sources --------------------------------------------------------------------------------------------
+
+    def offered(self, *, within_site: bool = False) -> set[bytes]:
+        """Return the versions of which other nodes supply blocks."""
+        known = self._swarm.gossip.manifests
+        return {
+            copy.manifest
+            for copy in copies_elsewhere(self._swarm, self._stream, b"")
+            if copy.manifest in known and known[copy.manifest].stream == self._stream
+            if copy.distance is Distance.SITE or not within_site
+        }
+
+    def target(self) -> bytes:
+        """Return the newest version that can be made, or b"". The latest one may have died with its origin."""
+        if (leader := self._leader()) and (theirs := self._partial_of(leader)):
+            return theirs[0]
+        reached, planner = self.offered(within_site=self._is_near()), self._swarm.downloader.planner
+        for patch in sorted(self._swarm.gossip.routes(self._stream), key=lambda each: each.order):
+            if patch.source in reached and planner.fetch_cost(patch) is not None:
+                reached.add(patch.target)
+        return max(reached, key=self.order, default=b"")
+
+    def manifest(self, name: bytes) -> Manifest:
+        """Return the manifest with this digest."""
+        if (manifest := self._driver.view.manifest(name)) is None:
+            raise StorageError("the version being copied is no longer announced")
+        return manifest
+
+    def order(self, name: bytes) -> tuple[int, int]:
+        """Return a version's (epoch, version)."""
+        return self.manifest(name).epoch, self.manifest(name).version
+
+    def _is_near(self) -> bool:
+        """Whether the site has a copy that the target, or at first the latest version, can be made from."""
+        near = set() if self._has_stalled else self.offered(within_site=True)
+        target = self._copy.manifest
+        if target not in self._copy:
+            target = max(self.offered(), key=self.order, default=b"")
+        return target in near or (bool(near) and not near.isdisjoint(self._reader.paths_to(target).costs))
+
+    def _joiners(self) -> list[NodeRecord]:
+        site = self._swarm.downloader.site
+        return [
+            peer.record
+            for peer in self._swarm.connected()
+            if peer.record and peer.site == site and peer.speaks(3) and downloads(peer.record, self._stream)
+            if all(head.stream != self._stream for head in peer.record.all_heads)
+        ]
+
+    def _partial_of(self, record: NodeRecord) -> list[bytes]:
+        known = self._swarm.gossip.manifests
+        names = (head.manifest for head in record.slot_heads)
+        return [name for name in names if name in known and known[name].stream == self._stream]
+
+    def _leader(self) -> NodeRecord | None:
+        """Return the joining neighbor that this host leaves the other sites to."""
+        own = self._swarm.gossip.nodes.get(self._swarm.node)
+        others = [each for each in self._joiners() if each.node_key not in self._passed_over]
+        if own is None or not others or self._is_near():
+            return None
+        first = min([own, *others], key=lambda each: (each.started_ms, each.node_key))
+        return None if first is own else first
+
+    def _copies(self, *, guessing: bool) -> Iterator[Copy]:
+        """Yield the copies that the reader does not know of."""
+        for record in self._joiners():
+            self._of_joiners |= dict.fromkeys(self._partial_of(record))
+        self._of_joiners = dict.fromkeys(list(self._of_joiners)[-_GUESSES:])
+        if not self._is_near():
+            yield from (Copy(name, Distance.SITE) for name in self._of_joiners)
+        elif guessing:
+            versions = {patch.target: patch.order for patch in self._swarm.gossip.routes(self._stream)}
+            yield from (Copy(name, Distance.SITE) for name in heapq.nlargest(_GUESSES, versions, versions.__getitem__))
+
+    # -- copying --------------------------------------------------------------------------------------------
+
+    async def aim_at(self, name: bytes) -> None:
+        """Make `name` the version of the partial copy, and fetch the patches that follow its oldest blocks."""
+        manifest, copy, known = self.manifest(name), self._copy, self._swarm.gossip.manifests
+        self._driver.follow_partial(self._stream, min({name} | copy.versions() & known.keys(), key=self.order))
+        layout, digests = await self._reader.metadata(name)
+        if layout != copy.layout:  # the blocks get other numbers
+            self._runs, self._planned = [], set()
+        async with self._replica.exclusive():
+            await finish(asyncio.to_thread(copy.open, name, layout, digests))
+        self._planned.discard(name)
+        head = Head(self._stream, manifest.epoch, manifest.version, name)
+        self._driver.set_joining(self._stream, head, needs_one_band=bool(copy.versions() - {name}))
+        self.show_progress()
+
+    def show_progress(self) -> None:
+        """Report how much of the copy is here."""
+        copy = self._copy
+        self._driver.view.joins[self._stream] = (
+            self.manifest(copy.manifest).version,
+            copy.present_bytes,
+            copy.layout.size,
+        )
+
+    async def complete(self) -> None:
+        """Return once every block is of one version, and verified."""
+        self._progress_s = self._window_s = time.monotonic()
+        while True:
+            await self._plan_runs()
+            async with self._reader.reading(self._copy.manifest) as reading:
+                target = await self._fill(reading)
+            if target:
+                await self.aim_at(target)
+            elif await finish(asyncio.to_thread(self._copy.verify)):
+                return
+
+    async def _fill(self, reading: Reading) -> bytes:
+        """Write the missing blocks, and then the outdated ones. Returns another version if the copy must go on there."""
+        copy, size, refusals = self._copy, self._reader.window_blocks, 0
+        reading.later_bytes = copy.layout.size
+        while (blocks := copy.missing(size)) or self._runs:
+            copies, leader = list(self._copies(guessing=refusals > 0)), self._leader()
+            if not blocks:
+                source, blocks, _ = self._runs.pop(0)
+                blocks = copy.held_at(source, blocks)
+                copies.append(Copy(source, name="partial", read=partial(copy.read, source)))
+            needed = set[int]().union(*(run.needs.intersection(blocks) for run in self._runs))
+            await finish(asyncio.to_thread(copy.set_aside, needed))
+            reading.within_site = leader is not None or self._is_near()
+            left = await reading.blocks(blocks, copy.write, copies)
+            copy.give_up(left)
+            copy.release(lambda block: any(block in run.needs for run in self._runs))
+            self.show_progress()
+            if len(left) < len(blocks):
+                self._progress_s = time.monotonic()
+            if not left:
+                refusals, self._window_s = 0, time.monotonic()
+                continue
+            refusals += 1
+            self._check_progress(leader)
+            if refusals > 1 and (target := self.target()) not in (b"", copy.manifest):
+                return target
+            await asyncio.sleep(REFUSED_S if refusals > 1 else 0)
+        return b""
+
+    def _check_progress(self, leader: NodeRecord | None) -> None:
+        """Turn to the next kind of source if this one has stalled. Raises StorageError after the last."""
+        now_s = time.monotonic()
+        if leader is not None:
+            window_bytes = self._reader.window_blocks * BLOCK_BYTES if self._partial_of(leader) else 0
+            if now_s - self._window_s > STALL_S + window_bytes / _LEADER_RATE:
+                self._passed_over.add(leader.node_key)
+                self._window_s = now_s
+            self._progress_s = now_s
+        elif now_s - self._progress_s > STALL_S:
+            if not self._is_near():
+                version = self.manifest(self._copy.manifest).version
+                raise StorageError(f"no connected peer serves blocks of version {version}")
+            self._has_stalled, self._progress_s = True, now_s
+
+    async def _plan_runs(self) -> None:
+        """Plan the last pass. Blocks that it cannot make count as missing, so they are fetched before it begins."""
+        copy, size = self._copy, self._reader.window_blocks
+        for source in copy.versions() - self._planned - {copy.manifest}:
+            self._planned.add(source)
+            blocks, runs = copy.held_at(source), list[_Run]()
+            with suppress(NotRetainedError):
+                async with self._reader.replay(source, copy.manifest) as replay:
+                    for at in range(0, len(blocks), size):
+                        runs += await finish(asyncio.to_thread(_runs, copy, replay, source, blocks[at : at + size]))
+            copy.give_up(set(blocks).difference(*(run.blocks for run in runs)))
+            self._runs += runs
+
+
+def _runs(copy: PartialCopy, replay: Replay, source: bytes, blocks: list[int]) -> list[_Run]:
+    """Leave out the blocks that share a record with several bands with a block of another version. Blocks."""
+    extents = replay.needs([(file, at, size) for file, at, size in block_table(copy.layout)[blocks].tolist()])
+    needs = {copy.locate(source, file, offset) for file, offset, _ in extents}
+    if None not in needs:
+        return [_Run(source, blocks, frozenset(block for block in needs if block is not None))]
+    half = len(blocks) // 2
+    return _runs(copy, replay, source, blocks[:half]) + _runs(copy, replay, source, blocks[half:]) if half else []

@@ -1,0 +1,147 @@
+"""What a join and an outage cost: bytes across sites, and bytes written."""
+
+import contextlib
+
+import numpy as np
+import pytest
+from daemon.nodes import free_port
+from daemon.single import Single, member_of, until
+from msgspec.structs import replace
+from support.checkpoints import files_of, stepped, weights, write
+
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.publish.context import PublishContext
+from patchswarm.daemon.replica import block_copier, bootstrap, version_reader
+from patchswarm.protocol.chain.snapshot_policy import size_of
+from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage.patch import encoder
+from patchswarm.storage.slots.partial_copy import PartialCopy
+
+
+class Run:
+    """A head at one site, and hosts at another."""
+
+    def __init__(self, head, root, nodes):
+        self.head, self.root, self.nodes, self.random = head, root, nodes, np.random.default_rng(2)
+        self.version, self.written = 0, []
+
+    async def begin(self, rows, bands="auto", **options):
+        self.head.node.config = replace(self.head.config, stream={"s": Stream(bands=bands)})
+        self.tensors = {f"layer.{number}": weights((rows, 1000), self.random) for number in range(4)}
+        self.size = 8000 * rows
+        await self.step(**options)
+
+    async def step(self, *hosts, **options):
+        self.version, self.tensors = self.version + 1, stepped(self.tensors, self.random, 0.0005)
+        self.directory = write(self.root / "trainer" / str(self.version), self.tensors)
+        await self.head.publish("s", self.directory, **options)
+        await self.reaches(*hosts)
+
+    async def reaches(self, *hosts):
+        for host in hosts:
+            assert await host.node.service.wait("s", self.version, 90)
+
+    async def add(self, name, rebuild="on_demand"):
+        options = {"listen": f"127.0.0.1:{free_port()}", "rebuild": rebuild, "slots": 1, "min_interval_s": 0}
+        return await self.nodes.enter_async_context(member_of(self.head, self.root, name, **options))
+
+    async def check(self, host):
+        await self.reaches(host)
+        async with host.node.service.open_version("s", None) as opened:
+            assert files_of(opened.path) == files_of(self.directory)
+
+    async def drop_snapshots(self, *hosts):
+        """Do what retention does after 16 versions."""
+        for host in hosts:
+            snapshot = min(host.driver.swarm.gossip.routes("s"), key=lambda each: each.order)
+            await host.node._chores._retention._remove("s", [snapshot], {snapshot.target})
+            await until(lambda host=host: self.head.driver.swarm.gossip.nodes[host.driver.node].heads)
+
+
+def across_sites(*hosts):
+    return sum(host.driver.peers.stats.received_bytes["wan"] for host in hosts)
+
+
+@pytest.fixture
+async def run(head, root, monkeypatch):
+    def counted(copy, block, data, real=PartialCopy.write):
+        sizes.append(len(data))
+        real(copy, block, data)
+
+    monkeypatch.setattr(bootstrap, "LOOK_S", 0.05)
+    monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 2)
+    monkeypatch.setattr(PartialCopy, "write", counted)
+    async with contextlib.AsyncExitStack() as nodes:
+        made = Run(head, root, nodes)
+        sizes = made.written
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "bands", "most_written"), [("on_demand", "auto", 1.01), ("each_step", 4, 2.01), ("each_step", 1, 1.01)]
+)
+async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, rebuild, bands, most_written):
+    if bands == 4:  # records of two blocks, which the joiner's windows cut in half
+        monkeypatch.setattr(encoder, "batch_bytes", lambda _: 2 * BLOCK_BYTES)
+        monkeypatch.setattr(PublishContext, "sizes_for", lambda *_: (2 * BLOCK_BYTES, BLOCK_BYTES))
+    await run.begin(3500 if bands == 4 else 2000, bands)
+    neighbors = [await run.add(name, rebuild) for name in "xy"]
+    await run.reaches(*neighbors)
+    assert across_sites(*neighbors) < 1.1 * size_of(run.head.driver.swarm.gossip.routes("s")[0])
+    await run.step(*neighbors)
+    await run.check(neighbors[0])
+    await run.step(*neighbors)
+    await run.drop_snapshots(*neighbors)
+
+    async def blocks(reading, *arguments, real=version_reader.Reading.blocks):
+        left = await real(reading, *arguments)
+        if not left and (bands != 4 or len(run.written) in (4, 6)):
+            await run.step(*neighbors)
+            await run.check(neighbors[run.version % 2])
+        return left
+
+    monkeypatch.setattr(version_reader.Reading, "blocks", blocks)
+    host = await run.add("new", rebuild)
+    await run.reaches(host)
+    await run.check(host)
+    assert run.version >= 5
+    assert across_sites(host) < 0.01 * run.size
+    assert run.size <= sum(run.written) <= most_written * run.size
+
+
+async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(run):
+    hosts = [await run.add(name) for name in "xyz"]
+    await until(lambda: all(len(list(host.driver.swarm.connected())) == 3 for host in hosts))
+    await run.begin(1500, register_only=True)
+    for host in hosts:
+        await run.check(host)
+    assert run.size <= across_sites(*hosts) < 1.01 * run.size
+
+
+async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypatch):
+    async def nothing(*_, **__):
+        return None
+
+    monkeypatch.setattr(block_copier, "STALL_S", 1.0)
+    await run.begin(100)
+    await run.reaches(neighbor := await run.add("x"))
+    await run.drop_snapshots(neighbor)
+    neighbor.driver.peers.blocks.read = nothing
+    await run.check(await run.add("new"))
+
+
+async def test_a_site_that_missed_forty_steps_takes_them_once(run, steps=40):
+    await run.begin(200)
+    hosts = [await run.add(name) for name in "xy"]
+    await run.reaches(*hosts)
+    await run.nodes.aclose()
+    for _ in range(steps):
+        await run.step()
+    hosts = [await run.nodes.enter_async_context(Single(each.home, each.config).running()) for each in hosts]
+    await run.reaches(*hosts)
+    patches = [each for each in run.head.driver.view.complete("s") if each.kind is Route.STEP and each.source]
+    metadata = {chunk for each in patches for ref in each.parts[0].blobs for chunk in ref.chunks}
+    assert across_sites(*hosts) <= 1.2 * (sum(map(size_of, patches)) + sum(size for _, size in metadata))
+    assert [len(host.node.replicas["s"].pending.steps) for host in hosts] == [steps, steps]
+    await run.check(hosts[0])
