@@ -152,7 +152,7 @@ class VersionReader:
             hops = []
             for start, move in zip(versions, path, strict=False):
                 before, chunks = move.end if move.backward else start, list(chunk_readers(self._store, move.patch))
-                hops.append(Hop(layouts[before], layouts[move.patch.target], chunks, move.backward))
+                hops.append(Hop(layouts[before], layouts[move.patch.target], chunks, move.backward, move.patch.attempt))
             return Replay(layouts[source], hops, self.threads)
 
         return await asyncio.to_thread(prepare)
@@ -312,6 +312,8 @@ class Reading:
             self._attempts.update(patch.attempt for patch in new)
             self._kept.enter_context(self._reader.patches.keeping(new))
             replay, digests = await self._reader.prepare(copy.manifest, path), b""
+            for earlier, _ in self._replays.values():  # a copy that follows the stream adds one hop at each step
+                replay.reuse(earlier)
         if not digests and copy.distance is not Distance.LOCAL:
             _, digests = await self._reader.metadata(copy.manifest)
         self._replays = dict([*self._replays.items(), (copy.manifest, (replay, digests))][-_TRIES:])

@@ -60,6 +60,8 @@ class Hop:
     after: Layout
     chunks: Sequence[Chunk]
     backward: bool = False
+    name: bytes = b""
+    """Tells the patch from others, for `Replay.reuse`."""
 
 
 class _Geometry:
@@ -163,10 +165,14 @@ class _Patch:
 
     def __init__(self, hop: Hop, addresses: Numbers, threads: int) -> None:
         self._hop = hop
+        self.key = hop.name, hop.backward
         self._addresses = addresses
         self._threads = threads
         self._lock = threading.Lock()
         self._reach: Numbers | None = None  # rows of start, end, chunk, and whether the chunk has more than steps
+
+    def is_like(self, other: _Patch) -> bool:
+        return bool(self._hop.name) and self.key == other.key and np.array_equal(self._addresses, other._addresses)
 
     def _place(self, segments: Numbers) -> Spans:
         self._hop.after.derived(RegionTable).places(segments)  # raises for a segment outside its region
@@ -257,6 +263,13 @@ class Replay:
             if hop.before.root() != hop.after.root():
                 self._follow_regions(hop)
             self._patches.append(_Patch(hop, before if hop.backward else self._addresses, threads))
+
+    def reuse(self, other: Replay) -> None:
+        """Take over what another replay has read of the same hops. Call it before the other methods."""
+        theirs = {patch.key: patch for patch in other._patches}
+        for number, patch in enumerate(self._patches):
+            if patch.key in theirs and patch.is_like(theirs[patch.key]):
+                self._patches[number] = theirs[patch.key]
 
     def _follow_regions(self, hop: Hop) -> None:
         """Give the regions of `end` their addresses. Of several regions with one partner, the first follows it."""
