@@ -120,6 +120,7 @@ class SwarmDriver:
         )
         self._record_due: asyncio.TimerHandle | None = None
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
+        self.count_invite_uses = self._cluster.count_uses
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
         self.handshaker = Handshaker(
             self.swarm, issuer, client_tls, DialPolicy(config.node), self.peers.run_peer, self._dial_failed

@@ -244,7 +244,7 @@ class Node:
             hosts.published,
             remote_head,
         )
-        self._tensors = TensorServer(sessions)
+        self._tensors, self.service.sharded = TensorServer(sessions), sessions
         self._remote_trainers = RemoteTrainers(sessions, issuer.invites)
         if self._is_head:
             self.driver.handshaker.accept_trainer = self._remote_trainers.accept
@@ -406,6 +406,8 @@ class Node:
             case StreamKnown(stream) | HeadMoved(stream):
                 self.follow(stream)
                 self.driver.view.note_versions(stream)
+                if stream in self.replicas and self.publisher.owns(stream):  # soon: the catalog may still be loading
+                    asyncio.get_running_loop().call_soon(self._trainer.resume_seeding, self.replicas[stream])
             case RouteReady(stream, route):
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)

@@ -167,7 +167,7 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
     made, secret = invites.create(home.invites, ttl_s=ttl_s, uses=uses, now_s=now_s, publish=publish)
     home.return_to_owner()
     addresses, grant = config.node.addresses, b""
-    if uses > 1:  # only one node can guarantee a single use
+    if uses > 1 and not publish:  # only one node can guarantee a single use, and other issuers may not publish
         not_after = int(min(now_s + ttl_s, own.issuing.not_after.timestamp()))
         grant = sign(Grant(made, digest(secret), not_after, uses, own.issuing.record), own.issuing.key)
         others = issuers.issuer_addresses(read_gossip(own, home), own.node_id)

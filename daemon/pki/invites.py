@@ -52,7 +52,7 @@ def create(folder: Path, *, ttl_s: float, uses: int, now_s: float, publish: str 
     invite, secret = secrets.token_bytes(8), secrets.token_bytes(32)
     with _lock(folder):
         for old in _all(folder):
-            if now_s > old.expires_s + _KEEP_S and not _path(folder, old.id).with_suffix(".publish").exists():
+            if now_s > old.expires_s + _KEEP_S and not publishes(folder, old.id):
                 _path(folder, old.id).unlink(missing_ok=True)
                 _path(folder, old.id).with_suffix(".uses").unlink(missing_ok=True)
         for path in folder.glob("*.uses"):
@@ -112,6 +112,11 @@ def redeem(folder: Path, invite: bytes, secret: bytes, node_id: bytes, *, now_s:
 def listing(folder: Path) -> list[Invite]:
     """All invites, oldest first."""
     return sorted(_all(folder), key=lambda invite: invite.created_s)
+
+
+def publishes(folder: Path, invite_id: str) -> bool:
+    """Return whether an invite carries the right to publish."""
+    return _path(folder, invite_id).with_suffix(".publish").exists()
 
 
 def for_publishing(folder: Path) -> list[tuple[str, Invite]]:

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 import structlog
 
 from ...protocol.errors import ProtocolError
-from ...protocol.gossip.membership import Members, verify_issuer
+from ...protocol.gossip.membership import Members, verify_issuer, verify_membership
 from ...protocol.gossip.state import Gossip
 from ...protocol.ids import digest
 from ...protocol.wire.enrollment import Grant, IssuerProof
@@ -108,9 +108,14 @@ class ClusterView:
         if self._own.issuing is None:
             return
         nodes = set(self._gossip.nodes)
-        uses = defaultdict(list)
+        uses, own_keys = defaultdict(list), (None, self._own.issuing.key.public_key().public_bytes_raw())
         for node in nodes - self._counted:
-            if invite := invite_of(self._gossip.nodes[node].membership):
+            invite = invite_of(membership := self._gossip.nodes[node].membership)
+            # Another issuer can name any invite in a membership, and must not gain the right to publish by that.
+            if invite and (
+                not invites.publishes(self._invites, invite.hex())
+                or verify_membership(membership, self.members.ca_key).issuer in own_keys
+            ):
                 uses[invite].append(node)
         for invite, users in uses.items():
             await asyncio.to_thread(invites.record_uses, self._invites, invite, users)

@@ -93,7 +93,7 @@ class Publisher:
             key, number = reserved.key, reserved.version
             source = directory if isinstance(directory, Source) else await asyncio.to_thread(scan, directory)
             with source:
-                await asyncio.to_thread(self._check_source, source)
+                await asyncio.to_thread(self.check_source, source)
                 if check is not None:
                     await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
@@ -162,7 +162,7 @@ class Publisher:
         finally:
             self._busy.discard(stream)
 
-    def _check_source(self, source: Source) -> None:
+    def check_source(self, source: Source) -> None:
         """Raise RefusedError when a file to be published is one of this node's secrets, whatever name led there."""
         home = self._identity.keys.parent
         secret = [*self._identity.keys.glob("*"), *home.glob("invites/*"), *(home / name for name in TOKENS)]
@@ -215,7 +215,7 @@ class Publisher:
         if key is None:
             raise RefusedError(
                 "this node has no publisher key: publish on the head, where 'patchswarm init' ran, or see "
-                "'patchswarm publisher adopt'"
+                "'patchswarm invite --publish' and 'patchswarm publisher adopt'"
             )
         record = self._context.driver.swarm.gossip.streams.get(stream)
         if record is None and len(self._context.driver.swarm.gossip.streams) >= MAX_STREAMS:

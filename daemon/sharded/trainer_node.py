@@ -75,6 +75,13 @@ class TrainerNode:
         if not self._keeps_replica(stream):
             self._driver.swarm.downloader.planner.seeding.add(stream)
 
+    def resume_seeding(self, replica: Replica) -> None:
+        """Keep the head of a sharded stream from downloading a copy after a restore, which has lost its role."""
+        stream, latest = replica.stream, self._gossip.head(replica.stream)
+        if stream not in self._baselines and latest and latest.parts[1:] and not replica.slots.slots():
+            self._baseline(stream)
+            self._driver.set_seeding(stream, seeding=not self._keeps_replica(stream))
+
     async def run(self) -> None:
         """Free the storage that new versions and deleted streams leave unused, until cancelled."""
         while True:

@@ -116,6 +116,8 @@ def _sparse_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: Abst
     takes_part = nodes[me].site in assigned
     if me in publishers:  # trainer nodes tell the head of their chunks
         wanted.update(publishers & mine.keys())
+        if nodes[me].seeding:  # their head may be at another site
+            wanted.update(node for node in publishers & nodes.keys() if nodes[node].issuer_proof)
     if me in inside and takes_part:
         wanted.update(publishers & nodes.keys())
     if me in relays:

@@ -459,7 +459,9 @@ class Plans:
         of = patch.opening or patch.transition
         origins = frozenset(part.node for part in of.parts) if of else frozenset()
         roster = patch.opening.roster if patch.opening else ()
-        site, origin_sites = self._site(), self._gossip.sites_of(origins)
+        # A head without a rank has only the metadata, so a site that has no other origin imports the chunks as usual.
+        rankless = {of.parts[0].node} if of and of.parts[1:] and not of.parts[1].first else set()
+        site, origin_sites = self._site(), self._gossip.sites_of(origins - rankless)
         assignment = Assignment(roster, site, self._node) if roster else None
         exits = assignment.exit_relays(origin_sites - {site}) if assignment is not None else ()
         return Plan(assignment, origin=Origin(origins, origin_sites - {site}, exits, is_local=site in origin_sites))

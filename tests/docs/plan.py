@@ -58,6 +58,9 @@ SHELL = {
         "python - ": Run(),
         "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
     },
+    "docs/scheduled-trainers.md": dict.fromkeys(
+        ("export PATCHSWARM_JOIN_TOKEN", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
+    ),
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
         "python3 -m venv ~/patchswarm-tutorial/vllm": Read("needs a GPU"),

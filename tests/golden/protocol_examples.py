@@ -8,9 +8,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
+from patchswarm.daemon.service.tensors import head_link
+from patchswarm.daemon.trainer.transport import messages as tensor_socket
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import enrollment
@@ -126,6 +129,11 @@ def message(value: Message) -> Example:
         lambda each: encode_frame(encode_message(each)),
         lambda data: decode_message(*FrameDecoder().feed(data)),
     )
+
+
+def to_head(value: tensor_socket.Message) -> Example:
+    """Example of a message between a trainer node and its head, in its frame."""
+    return Example(value, tensor_socket.frame, lambda data: msgspec.msgpack.decode(data[4:], type=type(value)))
 
 
 def joining(value: enrollment.JoinMessage) -> Example:
@@ -288,6 +296,18 @@ EXAMPLES: dict[str, Example] = {
     "issuer-proof": signed(enrollment.IssuerProof(named("node"), b""), CA),
     "lane-preamble": Example(ATTEMPT, lambda each: encode_preamble(each, CHUNK_KEY), preamble_lane),
     "lane-headers": Example([(named("chunk 0"), 37), (named("chunk 1"), 1_048_592)], lane_headers, read_lane_headers),
+    "signed-node-scopes": signed(replace(RECORD, controllers=(named("node b"),), scopes=("qwen",)), NODE),
+    "head-enter": to_head(head_link.Enter("qwen", "cluster/7/1")),
+    "head-entered": to_head(head_link.Entered(named("manifest"), named("layout"))),
+    "head-begin": to_head(tensor_socket.Begin(b"layout", "step 1", [named("node b")], 9)),
+    "head-granted": to_head(tensor_socket.Granted(b"grant", [b"record"], snapshot_due=False, job=2)),
+    "head-commit": to_head(tensor_socket.Commit([(b"receipt", b"report")])),
+    "head-stranded": to_head(tensor_socket.Stranded(9)),
+    "token-publish": Example(
+        replace(TOKEN, publish=("qwen", "eu")),
+        lambda each: enrollment.encode_token(each).encode(),
+        lambda data: enrollment.decode_token(data.decode()),
+    ),
     "token": Example(
         TOKEN, lambda each: enrollment.encode_token(each).encode(), lambda data: enrollment.decode_token(data.decode())
     ),

@@ -25,7 +25,7 @@ from ....protocol.wire.serialization import unpack_as
 from ...client.errors import NotPublisherError, PublishBusyError
 from ...errors import DaemonError
 from ...pki import invites
-from ...pki.issuers import invite_key_id, invite_of
+from ...pki.issuers import invite_key_id
 from ...pki.tls import Streams
 from ...runtime.threads import finish
 from ...sharded.hand_off import stranded_version
@@ -185,21 +185,20 @@ class RemoteTrainers:
 
     # -- rights ---------------------------------------------------------------------------------------------
 
-    async def _entitled(self, asking: Sequence[bytes] = ()) -> dict[bytes, str]:
-        """Return the stream that each member may publish. Those `asking` may just have joined at another issuer."""
+    async def _entitled(self) -> dict[bytes, str]:
+        """Return the stream that each member may publish."""
         entitled, gossip = {}, self._gossip
-        used = {node: invite_of(gossip.nodes[node].membership).hex() for node in asking if node in gossip.nodes}
         for stream, invite in await asyncio.to_thread(invites.for_publishing, self._folder):
             if not gossip.members.is_revoked(invite_key_id(bytes.fromhex(invite.id))):
-                nodes = (*map(bytes.fromhex, invite.spent_by), *(node for node in used if used[node] == invite.id))
-                entitled |= {node: stream for node in nodes if gossip.is_member(node)}
+                entitled |= {node: stream for node in map(bytes.fromhex, invite.spent_by) if gossip.is_member(node)}
         return entitled
 
     async def _require_right(self, stream: str, nodes: Sequence[bytes]) -> dict[bytes, str]:
         """Return what `_entitled` does. Raises NotPublisherError unless all `nodes` may publish the stream."""
         gossip = self._gossip
         await until(lambda: all(each in gossip.nodes or gossip.members.is_revoked(each) for each in nodes), _ENTER_S)
-        entitled = await self._entitled(nodes)
+        await self._driver.count_invite_uses()  # a restored head learns of the nodes that joined after its backup
+        entitled = await self._entitled()
         if refused := [short(node) for node in nodes if entitled.get(node) != stream]:
             raise NotPublisherError(
                 f"node {', '.join(refused)} may not publish stream {stream}: it has no token for that, "

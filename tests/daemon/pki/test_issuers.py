@@ -69,6 +69,20 @@ async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head,
         assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
 
 
+async def test_another_issuer_cannot_give_the_right_to_publish(head, standby, root):
+    token = decode_token(await run(head.home.root, "invite", "--publish", "s"))
+    assert not token.grant
+    (standby.home.invites / (name := f"{token.invite.hex()}.json")).write_bytes((head.home.invites / name).read_bytes())
+    elsewhere = replace(token, issuer=standby.driver.node, addresses=standby.config.node.addresses)
+    await join(root / "other", encode_token(elsewhere))
+    await join(root / "trainer", encode_token(token))
+    await until(lambda: len(head.driver.swarm.gossip.nodes) == 4)
+    await head.driver.count_invite_uses()
+    invites.create(head.home.invites, ttl_s=1, uses=1, now_s=1e12)  # which clears away expired invites
+    ((stream, held),) = invites.for_publishing(head.home.invites)
+    assert (stream, held.spent_by) == ("s", (identity.Identity.load(Home.at(root / "trainer")).node_id.hex(),))
+
+
 async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root):
     first, second = await invite(head, 5), await invite(head, 5)
     await run(head.home.root, "invite", "--withdraw", decode_token(first).invite.hex())

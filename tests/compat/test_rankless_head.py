@@ -1,0 +1,41 @@
+"""Hosts of every release follow the versions of a head that runs no rank, also when the trainer moves."""
+
+import pytest
+from compat.test_rolling_upgrade import CURRENT, add
+from daemon.conftest import WAIT_S, Fleet
+from local_fleet import Node
+from support.released import RELEASES, released_command
+from support.socket_ranks import Ranks, steps
+
+from patchswarm.protocol.sharding.records import Mode
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+
+
+def test_released_hosts_follow_a_head_without_a_rank(root):
+    with Fleet(root) as fleet:
+        for name, program in ({"head": CURRENT} | {f"r{each}": released_command(each) for each in RELEASES}).items():
+            add(fleet, name, program).start()
+        head, *hosts = fleet.nodes.values()
+        token = head.invite("--publish", "s")
+        for name in "abc":
+            node = fleet.nodes[name] = Node(root, name, "far")
+            node.join(token)
+            node.start()
+        publishes = [
+            ("ab", {}),
+            ("ab", {}),
+            ("ab", {"indexes": 0}),
+            ("ab", {"mode": Mode.BOTH}),
+            ("cb", {}),
+            ("cb", {}),
+        ]
+        for (names, options), data in zip(publishes, steps(), strict=False):
+            with Ranks([fleet.nodes[name].client.socket for name in names], data, **options) as ranks:
+                version = ranks.commit().version
+            for host in hosts:
+                assert host.client.wait("s", version, WAIT_S), host.log.read_text()
+                with host.client.lease("s", version) as lease:
+                    assert (lease.path / "weights").read_bytes() == data
+        for host in hosts:
+            host.command("verify", "--stream", "s")

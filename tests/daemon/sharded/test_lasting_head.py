@@ -1,0 +1,254 @@
+"""Nodes with a publish token publish through a head that runs no rank. The daemons are real."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from daemon.conftest import WAIT_S, fleet_of
+from daemon.sharded.conftest import Cluster, tensors
+from local_fleet import Node, clean_environment
+from safetensors.numpy import save_file
+from support.checkpoints import files_of
+from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
+
+from patchswarm import Publisher
+from patchswarm.daemon.client.connection import DaemonAddress
+from patchswarm.daemon.client.errors import InvalidRequestError, NotPublisherError, PublishBusyError, UnavailableError
+from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.trainer.errors import LayoutChangedError
+from patchswarm.daemon.trainer.transport import messages as m
+from patchswarm.daemon.trainer.transport.channel import Channel
+
+TRAINER = """
+import os, signal, sys, numpy, patchswarm
+assert "PATCHSWARM_JOIN_TOKEN" not in os.environ
+
+def last_step(*_):
+    print(patchswarm.Publisher(os.environ["PATCHSWARM_STREAM"]).publish({"w": numpy.arange(9999)}), flush=True)
+    sys.exit(42)
+
+signal.signal(signal.SIGTERM, last_step)
+print(os.environ["PATCHSWARM_HOME"], flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture(scope="module")
+def fleet(request):
+    with fleet_of(request, {"host": "rollouts"}) as fleet:
+        yield fleet
+        for node in fleet.nodes.values():
+            assert "Traceback" not in node.log.read_text(), node.log.read_text()
+
+
+def joined(fleet, token, *names):
+    for name in names:
+        node = fleet.nodes[name] = Node(fleet.root, name, fleet.head.site)
+        node.join(token)
+        node.start()
+        yield node
+
+
+def sockets(*nodes):
+    return [node.client.socket for node in nodes]
+
+
+def rights(host, stream):
+    """Return the nodes besides the head that may control this stream's generation, and that of no other."""
+    with DaemonAddress(host.client.socket, "").exchange("GET", "/v1/controllers", timeout_s=60) as answer:
+        others = [each for each in json.load(answer)["controllers"] if not each["issuer"]]
+    assert not any(each["granted_by"] for each in others)
+    return {each["node"] for each in others if each["publishes"] == [stream]}
+
+
+def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tmp_path):
+    head, host, data = fleet.head, fleet.nodes["host"], steps()
+    token = head.invite("--publish", "s")
+    old, both, new = joined(fleet, token, "old", "both", "new")
+    ids = {node: node.client.node().node for node in (old, both, new, host)}
+    (tmp_path / "weights").write_bytes(b"stale")
+
+    def begin(job, *nodes):
+        monkeypatch.setenv("PATCHSWARM_JOB", job)
+        return Ranks(sockets(*nodes), next(data))
+
+    def step(job, *nodes):
+        with begin(job, *nodes) as ranks:
+            result = ranks.commit()
+        barrier = nodes[0].client.wait_fleet("s", until="committed", timeout_s=WAIT_S)
+        assert (barrier.version, barrier.reached, barrier.total) == (result.version, 1, 1)
+        fleet.check(host, "s", result.version, files_of_bytes(tmp_path / "truth", ranks.data))
+        return result
+
+    def grant(job, *nodes, stream="s"):
+        with Channel(nodes[0].client.socket, stream, 60, job=job) as channel:
+            return channel.call(m.Begin(LAYOUT, "", [bytes.fromhex(ids[node]) for node in nodes]), m.Granted)
+
+    Cluster.until(lambda: rights(host, "s") == {ids[old], ids[both], ids[new]})
+    Channel(old.client.socket, "s", 60, job="slow to load").close()
+    assert step("first", old, both).version == 1
+    assert 0 < step("first", old, both).patch_bytes < SIZE / 20
+    assert head.client.status("s").state == new.client.status("s").state == "seeding"
+    assert sum(path.stat().st_size for path in (head.home / "slots").rglob("*") if path.is_file()) < SIZE / 20
+
+    late = grant("first", old, both)
+    with begin("first", old, both) as hung:
+        parts = hung.seal()
+        with pytest.raises(PublishBusyError):
+            grant("first", both)
+        with begin("second", both, new) as ranks:
+            with pytest.raises(NotPublisherError, match="first is superseded"):
+                hung.commit(parts)
+            with Channel(both.client.socket, "s", 60) as rank, pytest.raises(NotPublisherError, match="superseded"):
+                rank.call(m.Join(late, LAYOUT, []), m.Joined)
+            assert ranks.commit().version == 3
+    fleet.check(host, "s", 3, files_of_bytes(tmp_path / "truth", ranks.data))
+    Cluster.until(lambda: rights(host, "s") == {ids[both], ids[new]})
+
+    head.kill()
+    with pytest.raises(UnavailableError, match="cannot be reached"):
+        grant("second", both, new)
+    head.start()
+    for job, node in [("first", old), ("first", both), ("slow to load", old), ("", old)]:
+        with pytest.raises(NotPublisherError, match="superseded"):
+            grant(job, node)
+    monkeypatch.setenv("PATCHSWARM_JOB", "first")
+    with pytest.raises(NotPublisherError, match="first is superseded"):
+        both.client.publish(tmp_path, stream="s", allow_incomplete=True)
+    with pytest.raises(NotPublisherError, match="no publisher key"):
+        grant("third", host)
+    with pytest.raises(NotPublisherError, match=f"node {ids[host][:8]}.* may not publish"):
+        grant("third", new, host)
+    with pytest.raises(NotPublisherError, match="for stream s, not other"):
+        grant("third", new, stream="other")
+    assert step("second", both, new).version == 4, "a refused job supersedes nobody"
+
+    with begin("second", both, new) as ranks:
+        head.command("invite", "--withdraw", token)
+        with pytest.raises(NotPublisherError, match="withdrawn"):
+            ranks.commit()
+    Cluster.until(lambda: not rights(host, "s"))
+    assert head.client.status("s").head.version == 4
+    for node in (old, both, new):
+        node.stop()
+
+
+def files_of_bytes(folder, data):
+    folder.mkdir(exist_ok=True)
+    (folder / "weights").write_bytes(data)
+    return files_of(folder)
+
+
+def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, tmp_path):
+    host, (node,) = fleet.nodes["host"], joined(fleet, fleet.head.invite("--publish", "plain"), "plain")
+    publisher, rng = Publisher("plain", client=node.client), np.random.default_rng(0)
+    state = {"w": rng.random(2_500_001).astype(np.float16), "odd": np.ones(3, np.uint8), "none": np.ones((0, 2))}
+    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "empty").touch()
+    ways = [
+        lambda: publisher.publish(state),
+        lambda: publisher.publish(state),
+        lambda: publisher.publish_async(state).result(),
+        lambda: publisher.publish(tmp_path),
+    ]
+    for version, publish in enumerate(ways, 1):
+        state["w"].view(np.uint16)[rng.integers(0, 2_500_001, 3000)] += 1
+        save_file(state, tmp_path / "model.safetensors")
+        assert publish() == version
+        assert version == 1 or publisher.last.patch_bytes < publisher.last.full_bytes / 100
+        assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 1
+        with host.client.lease("plain", version) as lease:
+            assert tensors(lease.path) == tensors(tmp_path)
+    assert node.publish(tmp_path, "plain", "--version", "9")["changed_elements"] == 0
+    fleet.check(host, "plain", 9, files_of(tmp_path))
+    assert publisher.publish(state) == 10, "a single command supersedes nobody"
+
+    with pytest.raises(LayoutChangedError):
+        publisher.publish({"other": state["w"]})
+    with pytest.raises(InvalidRequestError, match="register it on the head"):
+        publisher.publish(state, base=True)
+    with pytest.raises(NotPublisherError, match="keys or tokens"):
+        node.client.publish(node.home / "keys", stream="plain", allow_incomplete=True)
+    assert "on its head" in node.command("invite", "--publish", "plain", expect=8).stderr
+
+    node.stop()
+    PublishRight("other", PublishRight.load(node.home / "keys").head).save(node.home / "keys")
+    node.start()
+    with pytest.raises(NotPublisherError, match="may not publish stream other"):
+        node.client.publish(tmp_path, stream="other")
+    node.stop()
+
+
+@pytest.mark.extended
+def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fleet, tmp_path):
+    fleet, head = own_fleet, own_fleet.head
+    token, hosts = head.invite("--publish", "s"), [fleet.add(name, head.site) for name in ("h1", "h2")]
+    head.command("backup", tmp_path / "backup")
+    node = fleet.nodes["trainer"] = Node(fleet.root, "trainer", "far")
+    node.join(token)
+    node.start()
+    publisher = Publisher("s", client=node.client, retry_s=WAIT_S)
+    state = {"w": np.random.default_rng(0).integers(0, 256, 8_000_000, np.uint8)}
+    publisher.publish(state)
+    assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 2
+    with DaemonAddress(node.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
+        sent = [float(line.split()[-1]) for line in answer if line.startswith(b"patchswarm_sent_bytes")]
+    assert 8e6 < sum(sent) < 12e6, "the head's site imports one copy"
+
+    head.kill()
+    state["w"][::1000] += 1
+    pending = publisher.publish_async(state)
+    shutil.rmtree(head.home)
+    head.command("restore", tmp_path / "backup")
+    head.start()
+    assert pending.result() == 2
+    assert publisher.last.ratio > 100
+    assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 2
+    with hosts[0].client.lease("s", 2) as lease:
+        assert tensors(lease.path)["w"]["data"] == state["w"].tobytes()
+    assert '"message":"committed"' not in head.log.read_text()
+    assert sum(path.stat().st_size for path in (head.home / "chunks").glob("*/*")) < 1e6
+
+
+@pytest.mark.extended
+def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
+    host, token = fleet.nodes["host"], fleet.head.invite("--publish", "last")
+    line = [*host.program, "train", "--dir", fleet.root / "local", "--listen", "127.0.0.1:0"]
+    environment = clean_environment() | {"PATCHSWARM_JOIN_TOKEN": token, "PATCHSWARM_JOB": "one"}
+
+    def train(*arguments, **variables):
+        return subprocess.run(
+            [*line, *arguments], env=environment | variables, capture_output=True, text=True, check=False
+        )
+
+    host.stop()
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([*line, sys.executable, "-P", "-c", TRAINER], env=environment, text=True, **pipes) as task:
+        try:
+            home = task.stdout.readline()
+            assert home, task.stderr.read()
+            assert train("printenv", "PATCHSWARM_HOME").stdout == home, "a job's tasks share the node's daemon"
+            assert train("printenv", "PATCHSWARM_HOME", PATCHSWARM_JOB="two").stdout == home[:-2] + "1\n"
+            task.terminate()
+            assert task.stdout.readline() == "1\n"
+            assert any("only this node has its part of version 1" in each for each in task.stderr)
+            task.send_signal(signal.SIGINT)
+            assert task.wait(WAIT_S) == 42
+        finally:
+            task.kill()
+    hurried = train("--linger", "0", "true")
+    assert (hurried.returncode, home.strip() in hurried.stderr.splitlines()[-1]) == (10, True)
+    host.start()
+    assert train("true").returncode == 0
+    with host.client.lease("last", 1) as lease:
+        assert tensors(lease.path)["w"]["data"] == np.arange(9999).tobytes()
+
+    fleet.head.command("invite", "--withdraw", token)
+    for text, code, reason in [(token, 8, "withdrawn"), (fleet.head.invite(), 3, "no right"), ("", 3, "no token")]:
+        refused = train("echo", "ran", PATCHSWARM_JOIN_TOKEN=text)
+        assert (refused.returncode, refused.stdout) == (code, "")
+        assert reason in refused.stderr.splitlines()[-1]
