@@ -204,6 +204,8 @@ class Updater:
                 self._loses_ground = 0 < self._lag_before_stop <= lag
                 version, move = await self._by_deltas(follower, newest)
                 if isinstance(move, str):
+                    if follower.on_demand and await self.slots.has_new_doubt(follower, doubts):
+                        return self.gate.dispatch(Ended(stream.name))
                     version = version if self._may_stop(follower, version, move) else newest
                     move = await self._with_files(follower, version, move)
                 self._judge_stop(move, was_stop=version is not newest)
