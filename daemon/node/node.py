@@ -34,7 +34,7 @@ from ...storage.slots.manager import StreamSlots
 from ...storage.space import Space
 from ..api.auth import Right
 from ..api.server import LocalConfig, serve_local
-from ..config.home import Home, read_token
+from ..config.home import RESTORED, Home, read_token
 from ..config.schema import NOT_SERVED, Config, Local, Stream
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
@@ -52,7 +52,7 @@ from ..pki.publish_right import PublishRight
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
 from ..publish.publisher import Publisher
-from ..publish.restore_guard import Backup, wait_for_peers
+from ..publish.restore_guard import Backup, wait_for_parent, wait_for_peers
 from ..publish.snapshots import Snapshots
 from ..replica.block_reader import BlockReader
 from ..replica.block_relay import BlockRelay
@@ -152,6 +152,7 @@ class Node:
         self.config = config
         self._store = store
         self._catalog = catalog
+        self._restored = identity.keys.with_name(RESTORED)
         self._is_head = identity.publisher_key is not None
         self._threads = config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=self._is_head)
         self._slot_dir = slot_dir
@@ -390,6 +391,7 @@ class Node:
         return stream in self._anchors and await self._anchors[stream].give_way()
 
     async def _before_publish(self, stream: str) -> None:
+        await wait_for_parent(self.driver, self.replica(stream), self._catalog)
         if stream in self._anchors:
             await self._anchors[stream].before_publish()
 
@@ -404,6 +406,8 @@ class Node:
         self._witness.saw(effect)
         match effect:
             case StreamKnown(stream) | HeadMoved(stream):
+                if self.publisher.owns(stream) and self._restored.exists():
+                    self._trainer.resume_role(stream)
                 self.follow(stream)
                 self.driver.view.note_versions(stream)
                 if stream in self.replicas and self.publisher.owns(stream):  # soon: the catalog may still be loading

@@ -1,4 +1,4 @@
-"""Keep a head that was restored from a backup from reusing version numbers that it published after the backup."""
+"""Keep a head that was restored from a backup from reusing version numbers, and from sending a needless snapshot."""
 
 from __future__ import annotations
 
@@ -8,12 +8,19 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import structlog
 
 from ...protocol.gossip.dialer import LAST_RETRY_S
+from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog
 from ..config.home import RESTORED
 from ..errors import RefusedError
+from ..net.driver import SwarmDriver
+from ..replica.patch_supply import STALL_S
+from ..replica.replica import Replica
+
+_log: Final = structlog.get_logger(__name__)
 
 SYNC_S: Final = 3.0
 """How long a peer must have been connected: several rounds of anti-entropy."""
@@ -70,3 +77,21 @@ async def wait_for_peers(swarm: Swarm, home: Path) -> None:
         await asyncio.sleep(_POLL_S)
     if marker.exists():
         marker.unlink(missing_ok=True)
+
+
+async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog) -> None:
+    """Delay a publish while a restored head gets the latest version from its hosts, so that it can be a step."""
+    swarm, stream = driver.swarm, replica.stream
+    seen, deadline_s = (0, 0), time.monotonic() + STALL_S
+    while (latest := swarm.gossip.head_digest(stream)) and replica.slots.find(latest) is None:
+        is_coming = stream not in swarm.downloader.planner.seeding and latest in hosted_versions(swarm.presence, stream)
+        if not is_coming or Backup.of(catalog) is None:
+            return
+        fetched = (driver.view.fetching(stream) or seen)[:2]
+        is_building = replica.building_lock.locked() or replica.schedule.rebuilding is not None
+        if replica.failures.last is None and (fetched != seen or is_building):
+            seen, deadline_s = fetched, time.monotonic() + STALL_S
+        elif time.monotonic() > deadline_s:
+            _log.warning("publishing a snapshot, because the latest version does not arrive here", stream=stream)
+            return
+        await asyncio.sleep(_POLL_S)

@@ -219,8 +219,9 @@ class ShareRecovery:
         """Wait for a new daemon's connections, because the head can only pass on whole blocks."""
         swarm = self._swarm
         wanted = wanted_links(swarm.presence.online(), swarm.node, swarm.gossip.publishers())
-        while wanted := set(filter(swarm.presence.is_online, wanted)) - {peer.node for peer in swarm.connected()}:
+        while wanted := wanted - {peer.node for peer in swarm.connected()}:
             await asyncio.sleep(_POLL_S)
+            wanted = set(filter(swarm.presence.is_online, wanted))
 
     def _give_up(self, batches: Iterable[PlacedBatch]) -> None:
         new = [batch for batch in batches if batch.key not in self._given_up]

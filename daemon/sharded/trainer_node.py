@@ -82,6 +82,14 @@ class TrainerNode:
             self._baseline(stream)
             self._driver.set_seeding(stream, seeding=not self._keeps_replica(stream))
 
+    def resume_role(self, stream: str) -> None:
+        """On a head that was just restored, download no copy of a stream whose latest version is sharded."""
+        latest = self._gossip.head(stream)
+        if latest is not None and not self._keeps_replica(stream) and self._driver.swarm.follows(stream):
+            if is_sharded := len(latest.parts) > 1:
+                self._baseline(stream)  # so that the role ends as on any trainer node
+            self._driver.set_seeding(stream, seeding=is_sharded)
+
     async def run(self) -> None:
         """Free the storage that new versions and deleted streams leave unused, until cancelled."""
         while True:

@@ -5,6 +5,9 @@ import asyncio
 from support.homes import STREAM, Cluster
 from support.streams import model
 
+from patchswarm.daemon.publish import restore_guard
+from patchswarm.protocol.wire.manifest import Route
+
 
 async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
     async with Cluster(root) as cluster:
@@ -29,6 +32,41 @@ async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_n
         await cluster.publish(model(1, 3))
         for name in cluster.nodes:
             assert await cluster.served(name, 3) == model(1, 3)
+
+
+async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root, monkeypatch):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    async with Cluster(root) as cluster:
+        await cluster.join("host")
+        await cluster.served("host", (await cluster.publish(model(1))).version)
+        file = await cluster.backup()
+        await cluster.stop("host")
+        await cluster.restore(file)
+        planner = cluster.head.driver.swarm.downloader.planner
+        with monkeypatch.context() as patch:  # the download begins only after the publish
+            patch.setattr(planner, "wanted", list)
+            host = await cluster.start("host")
+            await cluster.until(lambda: host.driver.node in cluster.head.driver.swarm.presence.online())
+            publishing = asyncio.create_task(cluster.publish(model(1, 1)))
+            await cluster.until(lambda: publishing.done() or cluster.head.node.publisher.is_publishing(STREAM))
+        await publishing
+        assert await cluster.served("host", 2) == model(1, 1)
+        assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == 2]
+
+
+async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    async with Cluster(root) as cluster:
+        await cluster.join("trainer")
+        await cluster.join("host")
+        file = await cluster.backup()
+        await cluster.served("host", (await cluster.publish_sharded(model(1))).version)
+        await cluster.restore(file)
+        await cluster.until(lambda: cluster.head.driver.view.with_metadata(STREAM))
+        assert (await asyncio.to_thread(cluster.client().status, STREAM)).state == "seeding"
+        assert not cluster.head.node.replicas[STREAM].slots.slots()
+        await cluster.publish_sharded(model(1, 1))
+        assert await cluster.served("host", 2) == model(1, 1)
 
 
 async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(root):

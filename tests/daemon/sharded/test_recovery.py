@@ -1,0 +1,261 @@
+"""After a trainer's restart, the next publish is an ordinary step. The daemons and the gloo ranks are real."""
+
+import asyncio
+import contextlib
+import shutil
+import time
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from daemon.nodes import Head, free_port, make_member
+from daemon.single import Single, head_of, short_path, until
+from msgspec.structs import replace
+from rank_pool import RankPool
+
+from patchswarm import apply_delta
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.config import schema
+from patchswarm.daemon.pki import invites
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.pki.rotation import rotate
+from patchswarm.daemon.service.tensors import sharded_session
+from patchswarm.daemon.sharded import step_copies
+from patchswarm.daemon.sharded.part import Part
+from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.shares.parent_draft import ParentDraft, Window
+
+pytest.importorskip("torch")
+
+from support import row_shards
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+SHAPE = 384, 251
+SIZE = 6 * 2 * SHAPE[0] * SHAPE[1]
+
+
+@pytest.fixture(scope="module")
+def jobs(tmp_path_factory):
+    unused = tmp_path_factory.mktemp("homes")
+    with RankPool([unused] * 3) as three, RankPool([unused] * 2) as two:
+        yield {3: three, 2: two}
+
+
+class Run(contextlib.AsyncExitStack):
+    """A head and trainer nodes in one site, and a host in another."""
+
+    def __init__(self, root, jobs):
+        super().__init__()
+        self.root, self.jobs, self.nodes, self.random = root, jobs, {}, np.random.default_rng(0)
+        self.versions = {0: {f"w{n}": self.random.integers(0, 0x7000, SHAPE, np.int16) for n in range(6)}}
+        (root / "side").mkdir()
+        (root / "side/config.json").write_text("{}")
+
+    async def start(self):
+        self.nodes["H"] = await self.enter_async_context(head_of(self.root, min_interval_s=0.0))
+        self.host = await self.add("host", "far", rebuild="on_demand")
+        await self.publish("Hab")
+        await self.step("Hab")
+
+    async def add(self, name, site, **storage):
+        head = self.nodes["H"]
+        home = make_member(Head(head.home, head.config, head.identity), self.root / name)
+        node = {"site": site, "listen": f"127.0.0.1:{free_port()}", "seeds": [head.config.node.listen]}
+        schema.write(home, {"node": node, "storage": {"slot_dir": "slots", "min_interval_s": 0.0, **storage}})
+        if site != "far":
+            PublishRight("s", head.driver.node).save(home.keys)
+            invite = invites.create(head.home.invites, ttl_s=600, uses=1, now_s=time.time(), publish="s")
+            invites.redeem(head.home.invites, *invite, Identity.load(home).node_id, now_s=time.time())
+        return await self.enter_async_context(Single(home, schema.Config.load(home)).running())
+
+    async def stop(self, names):
+        for name in names:
+            await self.nodes.pop(name).stop()
+
+    async def restart(self, name, meanwhile):
+        await (old := self.nodes[name]).stop()
+        meanwhile(old)
+        seeds = (self.host.config.node.listen,)
+        node = replace(old.config.node, listen=f"127.0.0.1:{free_port()}", advertise=(), seeds=seeds)
+        new = self.nodes[name] = await self.enter_async_context(
+            Single(old.home, replace(old.config, node=node)).running()
+        )
+        await until(lambda: len(list(new.driver.swarm.connected())) == len(self.nodes), 60)
+
+    async def publish(self, names, resume=None):
+        """Publish version `resume` again, or else a new step, with one rank on each named node."""
+        for name in set(names) - self.nodes.keys():
+            self.nodes[name] = await self.add(name, self.nodes["H"].config.node.site)
+        last = self.versions[max(self.versions)]
+        arrays = self.versions.get(resume) or {
+            n: each + (self.random.random(SHAPE) < 0.002) for n, each in last.items()
+        }
+        sockets = [self.nodes[name].config.local.socket for name in names]
+        job = self.jobs[len(names)]
+        result = (await asyncio.to_thread(job.run, row_shards.publish, sockets, arrays, self.root / "side", 240))[0]
+        self.versions[result.version] = arrays
+        if self.host:
+            await self.reach(self.host, result.version)
+        return result
+
+    async def reach(self, host, version):
+        async with AsyncClient(host.config.local.socket) as client:
+            await until(lambda: "s" in host.node.replicas)
+            await client.wait("s", at_least=version, timeout_s=90)
+        records = self.nodes["H"].driver.swarm.gossip.nodes
+        await until(lambda: [head.version for head in records[host.driver.node].heads] == [version])
+
+    async def step(self, names, resume=None):
+        """Require an ordinary step, and return the model sizes that the host's site had to send for it."""
+        sent = self.host.driver.peers.stats.sent_bytes
+        before = sum(sent.values())
+        result = await self.publish(names, resume)
+        old, new = self.versions[result.version - 1], self.versions[result.version]
+        assert result.warnings == []
+        assert result.changed_elements == sum(np.count_nonzero(old[name] != new[name]) for name in new)
+        assert result.patch_bytes < SIZE / 50
+        async with AsyncClient(self.host.config.local.socket) as client:
+            state = {name: each.view(np.uint16).copy() for name, each in old.items()}
+            apply_delta(state, await client.delta("s", result.version - 1, result.version, relative=True))
+        assert all(np.array_equal(state[name], new[name]) for name in new)
+        assert self.snapshots() == [1]
+        await until(lambda: result.version in self.on_head())
+        return (sum(sent.values()) - before) / SIZE
+
+    def snapshots(self):
+        routes = self.nodes["H"].driver.swarm.gossip.routes("s")
+        return sorted(each.version for each in routes if each.kind is Route.FULL)
+
+    def on_head(self):
+        return sorted(each.version for each in self.nodes["H"].driver.view.complete("s"))
+
+    async def check_files(self, host):
+        async with AsyncClient(host.config.local.socket) as client, client.lease("s", max(self.versions)) as lease:
+            data = b"".join(path.read_bytes() for path in lease.path.glob("*.safetensors"))
+        assert all(each.tobytes() in data for each in self.versions[max(self.versions)].values())
+
+
+@pytest.fixture
+async def run(jobs):
+    with short_path() as root:
+        async with Run(root, jobs) as run:
+            await run.start()
+            yield run
+
+
+def share_of(node):
+    return node.config.storage.slot_dir / ".shares/s"
+
+
+def damage(node):
+    for path in share_of(node).iterdir():
+        with path.open("r+b") as file:
+            file.write(b"rot")
+
+
+async def test_moved_ranks_and_other_world_sizes_find_their_shares_within_the_site(run, monkeypatch):
+    monkeypatch.setattr(sharded_session, "_PATIENCE_SHARE", 1e-6)  # every stage outlasts several requests
+    for names in ("Hba", "aH", "Hab", "Haa"):
+        assert await run.step(names) < 0.02
+    assert sum(path.stat().st_size for path in share_of(run.nodes["a"]).iterdir()) == SIZE * 2 // 3
+    await run.check_files(run.host)
+
+
+async def test_new_nodes_make_their_shares_from_resumed_weights_and_the_steps_on_the_head(run):
+    await run.step("Hab")
+    await run.stop("ab")
+    assert await run.step("cde", resume=1) < 0.02
+    await run.stop("cde")
+    assert await run.step("fg", resume=4) < 0.02
+    assert run.on_head() == [2, 3, 4, 5]
+    await run.reach(late := await run.add("late", "far"), 5)
+    await run.check_files(late)
+
+
+async def test_a_new_node_with_unpublished_weights_downloads_only_its_own_rows(run):
+    await run.stop("b")
+    assert 0.2 < await run.step("Hac") < 0.36
+    assert await run.step("Hac") < 0.02
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_shares_follow_a_rollback(run, monkeypatch, has_room):
+    monkeypatch.setattr(ParentDraft, "_has_room", lambda *_: has_room)
+    async with AsyncClient(run.nodes["H"].config.local.socket) as client:
+        await client.rollback("s", 1)
+    run.versions[3] = run.versions[1]
+    assert await run.step("Hba" if has_room else "Hab") < 0.02
+
+
+async def test_lost_and_damaged_shares_are_made_again(run):
+    shutil.rmtree(share_of(run.nodes["a"]))
+    assert await run.step("Hab", resume=1) < 0.02
+    await run.restart("b", damage)
+    assert await run.step("Hab", resume=2) < 0.02
+    damage(run.nodes["a"])  # only the encoder notices this
+    await run.step("Hab")
+    await run.check_files(run.host)
+
+
+async def test_a_share_that_was_made_wrongly_is_corrected_before_it_is_used(run, monkeypatch):
+    def replay_wrongly(window, *arguments):
+        replay(window, *arguments)
+        for data in window.data.values():
+            data[1000] ^= 1
+
+    replay = Window.replay
+    monkeypatch.setattr(Window, "replay", replay_wrongly)
+    await run.stop("b")
+    assert 0.1 < await run.step("Hac", resume=1) < 0.2, "one of six blocks is downloaded"
+
+
+async def test_a_share_is_read_after_a_job_that_failed_halfway_through_a_publish(run, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Part, "_report", Mock(side_effect=NoSpaceError("the disk is full")))
+        with pytest.raises(RuntimeError, match="the disk is full"):
+            await run.publish("Hab")
+    assert await run.step("Hac") < 0.02
+
+
+async def test_steps_with_several_bands_lead_from_resumed_weights_too(run):
+    run.nodes["H"].config.stream["s"] = schema.Stream(bands=4)
+    await run.publish("Hab")
+    run.nodes["H"].config.stream.clear()
+    await run.stop("b")
+    assert await run.step("Hac", resume=1) < 0.02
+
+
+async def test_the_head_deletes_its_copies_of_steps_that_no_longer_fit(run, monkeypatch):
+    monkeypatch.setattr(step_copies, "STEPS_SHARE", 2.5 * (await run.publish("Hab")).patch_bytes / SIZE)
+    for _ in range(2):
+        await run.step("Hab")
+    assert run.on_head() == [4, 5]
+    await run.host.stop()
+    await run.reach(late := await run.add("late", "far"), 5)
+    await run.check_files(late)
+
+
+async def test_a_new_epoch_continues_with_a_step(run):
+    def lose_share_and_rotate(head):
+        shutil.rmtree(share_of(head))
+        rotate(head.home, head.identity, head.identity.ca_key)
+
+    await run.restart("H", lose_share_and_rotate)
+    assert await run.step("Hab", resume=1) < 0.02
+    assert run.host.driver.swarm.gossip.head("s").epoch == 2
+
+
+async def test_bytes_that_nobody_has_are_sent_whole_with_a_warning(run):
+    await run.stop("b")
+    await run.host.stop()
+    run.host = None
+    result = await run.publish("Hac")
+    (warning,) = result.warnings
+    assert f"sent {SIZE // 3} bytes whole" in warning
+    assert "no connected peer" in warning
+    assert run.snapshots() == [1, 3]
+    await run.reach(late := await run.add("late", "far"), 3)
+    await run.check_files(late)
