@@ -19,16 +19,18 @@ import numpy as np
 
 from ....protocol.codec.decode.batches import Batch, decode_chunk
 from ....protocol.codec.decode.chunk_index import END, FIRST, START, index_chunk
+from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import BaseMismatchError
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.manifest import Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.files import Files
+from ....storage.memory_map import prefault
 from ....storage.parallel import for_each
 from ....storage.patch.renumbering import Dropped, Lineage, Renumbered
 from ....storage.patch.spans import Numbers, runs
 from ....storage.slots.change_log import ChangeRecorder, budget_bytes
-from ....storage.slots.disk.relayout import CopyPiece, copy_pieces, matching_pieces
+from ....storage.slots.disk.relayout import matching_pieces
 from ....storage.slots.doubts import IN_WEIGHTS
 from ....storage.slots.partial_copy import first_blocks
 from ....storage.slots.writer import SlotWriter
@@ -37,6 +39,8 @@ from .patch_reader import Chunk, chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
+
+_Copy = tuple[int, int, int, int, int]
 
 
 def window_bytes(threads: int) -> int:
@@ -131,11 +135,19 @@ class SinglePass:
 
     def _finish_window(self, window: int, applying: Callable[[Transition], None]) -> None:
         if self._origin is not None:
-            copy_pieces(Files(), self._origin, self._copies[window], self._threads)
+            for_each(partial(self._copy, self._origin), self._copies[window], self._threads)
         for number, patch in enumerate(self._patches):
             if pieces := self._pieces.pop((window, number), None):
                 applying(patch)
                 for_each(partial(self._apply, number), pieces, self._threads)
+
+    def _copy(self, origin: ByteSource, piece: _Copy) -> None:
+        """Copy through the mapping. The slot's watch would take a system call for another process's write."""
+        file, offset, old_file, old_offset, size = piece
+        target = self._writer.mapped.writable(file)[offset : offset + size]
+        prefault(address_of(target), size)
+        for at in range(0, size, BLOCK_BYTES):
+            target[at : at + BLOCK_BYTES] = origin.read(old_file, old_offset + at, min(BLOCK_BYTES, size - at))
 
     def _apply(self, number: int, piece: _Piece) -> None:
         try:
@@ -153,13 +165,11 @@ class SinglePass:
             recorder.discard()
         recorder.append(batch)
 
-    def _plan_copies(self) -> dict[int, list[CopyPiece]]:
+    def _plan_copies(self) -> dict[int, list[_Copy]]:
         """Assign each piece of the origin to the window of its first byte."""
         copies, layout = defaultdict(list), self._writer.layout
-        paths = {number: self._writer.directory / file.path for number, file in enumerate(layout.files)}
-        firsts = {path: self._firsts[number] for number, path in paths.items()}
-        for piece in matching_pieces(self._origin.layout, layout, paths) if self._origin else ():
-            copies[int(self._windows[firsts[piece[0]] + piece[1] // BLOCK_BYTES])].append(piece)
+        for piece in matching_pieces(self._origin.layout, layout, range(len(layout.files))) if self._origin else ():
+            copies[int(self._windows[self._firsts[piece[0]] + piece[1] // BLOCK_BYTES])].append(piece)
         return copies
 
     def _plan(self, number: int, patch: Transition) -> None:

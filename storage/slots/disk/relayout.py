@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -24,7 +24,7 @@ from .state import FRESH_NAME
 _PIECE_BYTES: Final = 16 * BLOCK_BYTES
 _PAGE: Final = 4096
 
-CopyPiece = tuple[Path, int, int, int, int]
+_Piece = tuple[Path, int, int, int, int]
 """Target, offset in it, source file, offset in that, and size."""
 
 
@@ -185,12 +185,13 @@ def _allocate(files: Files, path: Path, size: int) -> None:
 
 def copy_regions(files: Files, source: ByteSource, new: Layout, targets: Mapping[int, Path], threads: int) -> None:
     """Fill files of layout `new` (number to path) with the regions of `source` that match theirs."""
-    copy_pieces(files, source, matching_pieces(source.layout, new, targets), threads)
+    pieces = ((targets[piece[0]], *piece[1:]) for piece in matching_pieces(source.layout, new, targets))
+    _copy_all(files, source, pieces, threads)
 
 
-def copy_pieces(files: Files, source: ByteSource, pieces: Iterable[CopyPiece], threads: int) -> None:
+def _copy_all(files: Files, source: ByteSource, pieces: Iterable[_Piece], threads: int) -> None:
     """Copy pieces to different targets at the same time, because the kernel serializes the writes to one file."""
-    by_target: defaultdict[Path, list[CopyPiece]] = defaultdict(list)
+    by_target: defaultdict[Path, list[_Piece]] = defaultdict(list)
     for piece in pieces:
         by_target[piece[0]].append(piece)
     queues = sorted(by_target.values(), key=len, reverse=True)
@@ -215,8 +216,8 @@ def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, 
             files.close(fd)
 
 
-def matching_pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[CopyPiece]:
-    """Yield the runs of regions that stay together, cut into pieces."""
+def matching_pieces(old: Layout, new: Layout, targets: Container[int]) -> Iterator[tuple[int, int, int, int, int]]:
+    """Cut the runs of regions that stay together into pieces of new file and offset, old file and offset, and size."""
     table = old.derived(RegionTable)
     match = match_regions(old, new)
     at = 0
@@ -225,7 +226,7 @@ def matching_pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> It
         if number in targets:
             for offset, was, source_offset, size in _runs(file, match[first:at], table):
                 for done in range(0, size, _PIECE_BYTES):
-                    yield targets[number], offset + done, was, source_offset + done, min(_PIECE_BYTES, size - done)
+                    yield number, offset + done, was, source_offset + done, min(_PIECE_BYTES, size - done)
 
 
 def _runs(file: File, match: Sequence[int], table: RegionTable) -> Iterator[tuple[int, int, int, int]]:
@@ -275,7 +276,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         remove_file(files, directory / path)
     stray = Plan(None, good.layout, (), (), tuple(whole - numbers.keys()))
     _remove_empty_folders(files, directory, stray)
-    pieces: list[CopyPiece] = []
+    pieces: list[_Piece] = []
     for path in whole & numbers.keys():
         number = numbers[path]
         size = good.layout.files[number].size
@@ -289,10 +290,10 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         if files.stat(directory / path).st_size != good.layout.files[numbers[path]].size:
             raise SlotDamagedError(f"{directory / path} was truncated and cannot be restored")
         pieces += _cut(directory / path, numbers[path], _merged(spans))
-    copy_pieces(files, good, pieces, threads)
+    _copy_all(files, good, pieces, threads)
 
 
-def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[CopyPiece]:
+def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[_Piece]:
     for offset, size in spans:
         for at in range(offset, offset + size, _PIECE_BYTES):
             yield path, at, number, at, min(_PIECE_BYTES, offset + size - at)
