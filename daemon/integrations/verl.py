@@ -86,10 +86,11 @@ class PatchswarmCheckpointEngine:
         if not self.is_master:
             return {}
         try:
-            newest = retrying(lambda: self._client.version(self._stream), self._retry_s)
-        except (UnknownStreamError, VersionNotReadyError):
+            status = retrying(lambda: self._client.status(self._stream), self._retry_s)
+        except UnknownStreamError:
             return {"after": None}
-        return {"after": (newest.epoch, newest.version)}
+        newest = status.head or status.current  # a trainer node holds no version
+        return {"after": newest and (newest.epoch, newest.version)}
 
     @classmethod
     def build_topology(

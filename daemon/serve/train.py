@@ -117,7 +117,7 @@ class Training:
         self._child: subprocess.Popen[bytes] | None = None
         self._stopped_by = 0
 
-    async def run(self) -> int:
+    async def run(self, *, as_json: bool) -> int:
         """Return the command's exit code. Raises DaemonError."""
         for number in _PASSED_ON:
             if signal.getsignal(number) is not signal.SIG_IGN:
@@ -125,7 +125,7 @@ class Training:
         if not self._seat.is_owner:
             return await self._run_command()
         async with AsyncClient(self._socket) as client, asyncio.TaskGroup() as tasks:
-            supervisor = DaemonSupervisor(Processes(), client, self._seat.home, self._stream, None, as_json=False)
+            supervisor = DaemonSupervisor(Processes(), client, self._seat.home, self._stream, None, as_json=as_json)
             daemon = tasks.create_task(supervisor.run())
             code = await self._run_command()
             while not (self._stopped_by or _lock(self._seat.guests, fcntl.LOCK_EX)):  # noqa: ASYNC110 - flock has no event

@@ -18,7 +18,7 @@ from patchswarm.daemon.compat.aliases import ALIASES
 from .markdown import ROOT
 
 FOREIGN = {"cat", "cp", "export", "hf", "install", "ln", "modprobe", "python", "python3", "sed", "sysctl", "systemctl"}
-FOREIGN |= {"cd", "echo", "jobs", "kill", "sleep", "source", "vllm"}
+FOREIGN |= {"cd", "echo", "jobs", "kill", "sleep", "source", "trap", "vllm"}
 """Programs whose own options are not looked at."""
 
 
@@ -56,7 +56,7 @@ def commands_of(line):
 def _own(words):
     """The command itself: without assignments, loop keywords, `sudo -u USER`, and what starts it in a container."""
     while words:
-        if re.match(r"[A-Z_]+=", words[0]) or words[0] in {"until", "do", "done"}:
+        if re.match(r"[A-Z_]+=", words[0]) or words[0] in {"until", "do", "done", "srun"}:
             words = words[1:]
         elif words[0] == "sudo":
             words = words[3:] if words[1] == "-u" else words[1:]
@@ -107,7 +107,7 @@ def check_mention(span):
         check_script(words)
         return
     command = main
-    for word in words[1:]:
+    for word in words[1 : [*words, "--"].index("--")]:
         if isinstance(command, click.Group) and re.fullmatch(r"[a-z-]+", word):
             if word not in command.commands:
                 if "|" in span:  # `publisher adopt | rotate`
@@ -169,6 +169,8 @@ def check_files(words):
 def check_sbatch(words):
     """Raise WrongError unless the batch script is there, and `serve` takes its arguments."""
     at = next(at for at, word in enumerate(words) if word.endswith(".sbatch"))
+    if words[at:] == ["train.sbatch"]:  # the user's own, which the page shows
+        return
     check_script([words[at]])
     check_patchswarm(["serve", *words[at + 1 :]])
 

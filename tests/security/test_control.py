@@ -17,11 +17,13 @@ from daemon.single import Single, until
 from local_fleet import free_port
 
 from daemon.gateway import host
+from patchswarm import Client, Publisher
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.gateway.proxy.router_stop import tag_of
-from patchswarm.daemon.pki import rotation
+from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
@@ -111,6 +113,28 @@ async def test_a_members_router_controls_generation_only_while_the_head_grants_i
         while (await theirs.generate()).status != 200:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     await assert_refused()
+
+
+@needs_haproxy
+@pytest.mark.extended
+async def test_a_trainer_nodes_router_controls_only_the_stream_of_its_token(head, site, root):
+    for stream, status in (("other", 403), (host.STREAM, 200)):
+        token, home = (
+            enrollment.invite(head.home, head.identity, head.config, ttl_s=600, publish=stream),
+            Home.at(root / stream),
+        )
+        joined = await enrollment.join(token, home, site="a", listen=f"127.0.0.1:{free_port()}")
+        async with Single(home, joined.config).running() as trainer:
+            await until(lambda node=trainer: has_right(site.rollout, node))
+            router, _ = await site.router(trainer, direct=False)
+            assert [(await router.ask(path, BODY)).status for path in CALLS] == [status] * len(CALLS)
+            assert (await router.generate()).status == 200
+            if status == 200:  # the head has the version before this one in a slot, and this node has nothing
+                write_weights(root / "v2", 2)
+                publisher = Publisher(stream, client=Client(trainer.config.local.socket))
+                assert await asyncio.to_thread(publisher.publish, root / "v2") == 2
+                assert (await asyncio.to_thread(publisher.wait_fleet, hosts=1)).reached == 1
+                assert (await router.generate()).json()["meta_info"]["weight_version"] == "2"
 
 
 @needs_haproxy

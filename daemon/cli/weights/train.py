@@ -50,6 +50,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     type=options.DURATION,
     help="The longest wait for the last version to leave this node.",
 )
+@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 def train(
     *,
     command: tuple[str, ...],
@@ -58,6 +59,7 @@ def train(
     listen: str,
     advertise: tuple[str, ...],
     linger_s: float,
+    as_json: bool,
 ) -> None:
     """Run a trainer on this node, with a daemon to publish through.
 
@@ -86,7 +88,7 @@ def train(
         raise BadInputError("the token carries no right to publish" if token else "there is no token", remedy=remedy)
     if not shutil.which(command[0]):
         raise BadInputError(f"{command[0]}: no such program", remedy="check PATH on this node")
-    logs.configure("info", "auto")
+    logs.configure("info", "json" if as_json else "auto")
     (stream, head_site), job = token.publish, job_name() or f"train-{secrets.token_hex(8)}"
     folder = folder.expanduser() if folder else Path(tempfile.gettempdir(), f"patchswarm-{os.geteuid()}")
     # With the machine in its name, a home stays this node's even if the folder turns out to be shared.
@@ -96,7 +98,7 @@ def train(
             if not seat.home.is_initialised():
                 _join(text, seat.home, site or head_site, _with_port(listen), advertise)
             PublishRight(stream, token.issuer, job).save(seat.home.keys)
-        code = asyncio.run(Training(seat, stream, command, linger_s).run())
+        code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))
     raise click.exceptions.Exit(code)
 
 

@@ -187,7 +187,7 @@ class RemoteTrainers:
 
     async def _entitled(self) -> dict[bytes, str]:
         """Return the stream that each member may publish."""
-        entitled, gossip = {}, self._gossip
+        entitled, gossip = dict[bytes, str](), self._gossip
         for stream, invite in await asyncio.to_thread(invites.for_publishing, self._folder):
             if not gossip.members.is_revoked(invite_key_id(bytes.fromhex(invite.id))):
                 entitled |= {node: stream for node in map(bytes.fromhex, invite.spent_by) if gossip.is_member(node)}

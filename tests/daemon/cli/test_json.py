@@ -75,7 +75,7 @@ LIVE = {
     "leave": "--yes",
 }
 """Commands that run against real daemons, in this order."""
-LONG_RUNNING = {"check", "compile", "route", "serve"}
+LONG_RUNNING = {"check", "compile", "route", "serve", "train"}
 SILENT = {"daemon", "gateway"}
 """They print nothing: they log, in JSON."""
 

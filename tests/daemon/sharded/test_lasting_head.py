@@ -18,6 +18,7 @@ from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
 from patchswarm import Publisher
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.errors import InvalidRequestError, NotPublisherError, PublishBusyError, UnavailableError
+from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.trainer.errors import LayoutChangedError
 from patchswarm.daemon.trainer.transport import messages as m
@@ -166,6 +167,9 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
     assert node.publish(tmp_path, "plain", "--version", "9")["changed_elements"] == 0
     fleet.check(host, "plain", 9, files_of(tmp_path))
     assert publisher.publish(state) == 10, "a single command supersedes nobody"
+    assert PatchswarmCheckpointEngine(0, is_master=True, stream="plain", socket=node.client.socket).prepare() == {
+        "after": (publisher.last.epoch, 10)
+    }
 
     with pytest.raises(LayoutChangedError):
         publisher.publish({"other": state["w"]})
