@@ -311,6 +311,7 @@ class Described(Event, frozen=True):
             why = "the engine was suspended, and only the plugin can tell whether it kept its weights"
             return [effect for each in served for effect in _lose(state, each, why)]
         if model.applied and any(worker.manifest != model.applied.manifest for worker in found.workers):
+            model.missed_goal |= bool(model.target) and not how  # a rank does that if a delta shows a mismatch
             return _lose(state, model, f"the engine has discarded or replaced version {model.applied.version}")
         return []
 
