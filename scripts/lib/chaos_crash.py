@@ -34,6 +34,7 @@ from typing import Any, Self
 import numpy as np
 import tmpfs
 from chaos_engine import Answer, Engine
+from chaos_events import EVENTS, run_events
 from local_fleet import LocalFleet, Node, termination_as_exit
 from numpy.typing import NDArray
 from rich.console import Console
@@ -582,7 +583,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--reader", choices=CHOICES["reader"], help="how the reader follows (default: leases)")
     parser.add_argument("--rebuild", choices=CHOICES["rebuild"], help="its storage.rebuild (default: each_step)")
     parser.add_argument("--every-mode", action="store_true", help="run each combination of the settings not given")
+    parser.add_argument("--events", nargs="*", choices=EVENTS, help="kill during these events instead (default: all)")
     asked = parser.parse_args(arguments)
+    if asked.events is not None:
+        if asked.every_mode or asked.small_tmpfs or any(getattr(asked, name) for name in CHOICES):
+            parser.error("--events takes only --kills, --seed and --json")
+        if not importlib.util.find_spec("torch"):
+            parser.error("--events needs torch")
+        return run_and_show_events(asked.events or EVENTS, asked.kills, asked.seed, asked.json)
     chosen = modes({name: getattr(asked, name) for name in CHOICES}, every=asked.every_mode)
     if not chosen:
         parser.error("--rebuild on_demand needs one band and a reader of leases")
@@ -595,6 +603,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
         documents = [asdict(report) | {"passed": report.passed} for report in reports]
         asked.json.write_text(json.dumps(documents if asked.every_mode else documents[0], indent=2) + "\n")
     return 0 if all(report.passed for report in reports) else 1
+
+
+def run_and_show_events(events: Sequence[str], kills: int, seed: int, json_path: Path | None) -> int:
+    """Run `chaos_events`, print its report, and return the exit code. A run that fails leaves its folder."""
+    root = Path(tempfile.mkdtemp(prefix="ps-"))
+    print(f"chaos_crash: {kills} kills, seed {seed}, in {root}", file=sys.stderr)
+    with termination_as_exit():
+        report = run_events(events, kills, seed, root)
+    print(f"kills       {', '.join(f'{event}: {count}' for event, count in report.kills.items())}")
+    print(f"mismatches  {len(report.mismatches)} in {report.checks} checks", *report.mismatches[:20], sep="\n  ")
+    if json_path:
+        json_path.write_text(json.dumps(asdict(report) | {"passed": report.passed}, indent=2) + "\n")
+    if report.passed:
+        shutil.rmtree(root)
+    return 0 if report.passed else 1
 
 
 def modes(given: Mapping[str, Any], *, every: bool) -> list[Mode]:

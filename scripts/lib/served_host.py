@@ -85,7 +85,10 @@ class Served:
             self._process.wait()
 
     def noted(self, event: str) -> list[int]:
-        """Return the process ID of each "start", 1 for each "reload", or each "relative" or "absolute" delta's size."""
+        """Return the process ID of each "start", 1 for each "reload", or the size of each delta of a kind.
+
+        A delta is "relative" or "absolute". One of several steps is also a "catch-up".
+        """
         lines = self._journal.read_text().split("\n")[:-1]
         return [json.loads(line)[1] for line in lines if line.startswith(f'["{event}"')]
 

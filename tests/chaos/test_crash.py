@@ -34,6 +34,14 @@ def test_an_on_demand_host_survives_kills_of_its_daemon_and_engine_in_deltas_and
     assert min(report["versions_read"], report["deltas"], report["answers"]) >= 2
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_kills_while_one_version_is_made_from_another_leave_exact_weights_and_small_patches(tmp_path):
+    pytest.importorskip("torch")
+    assert chaos_crash.main(["--events", "--kills=6", "--json", str(tmp_path / "out")]) == 0
+    assert json.loads((tmp_path / "out").read_text())["kills"] == dict.fromkeys(chaos_crash.EVENTS, 1)
+
+
 @pytest.mark.parametrize("missed", chaos_crash.PHASES)
 def test_a_phase_without_a_kill_fails_the_run(missed):
     mode, phases = chaos_crash.Mode(rebuild="on_demand"), dict.fromkeys(chaos_crash.PHASES, 1)

@@ -16,6 +16,7 @@ from benchmarks.engine_cost import Moe
 from benchmarks.step import __main__ as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
+from benchmarks.week import events as week
 from support import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -156,6 +157,25 @@ def test_soak(run):
     missed = [each["name"] for each in found["targets"] if not each["met"] and each["unit"] != " s"]
     assert not missed, (found["recovery_s"], found["exits"])
     assert list(found["recovery_s"]) == ["1", "2"]
+
+
+@needs_lab
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("only", ["--only rollback", pytest.param("", marks=pytest.mark.slow)])
+def test_week(run, only):
+    found = run("benchmarks.week.__main__", f"--steps 1 --mib 16 {only}")
+    total = found["totals"]["all"]
+    assert values(found)["wrong answers or files"] == values(found)["reloads of healthy engines"] == 0
+    assert found["checked"] > 2 * total["steps"]
+    assert 0 < total["least across"] < total["across"]
+
+
+def test_the_schedule_of_a_week_has_every_event_and_depends_only_on_its_seed():
+    episodes = week.schedule(2000, 1, week.KINDS)
+    assert episodes == week.schedule(2000, 1, week.KINDS) != week.schedule(2000, 2, week.KINDS)
+    assert {names[0] for _, names in episodes if len(names) == 1} == week.EVENTS.keys()
+    assert sum(len(set(names)) == 3 for _, names in episodes) == 6
+    assert sum(gap + max((week.EVENTS[name].steps for name in names), default=0) for gap, names in episodes) == 2000
 
 
 def test_metadata_of_deleted_versions_does_not_pile_up(start):

@@ -30,6 +30,8 @@ async def serve(given):
     def fetch(*arguments, real=worker.fetch_delta, **options):
         delta = real(*arguments, **options)
         note("relative" if delta.relative else "absolute", delta.body.size)
+        if delta.version > delta.start + 1:
+            note("catch-up", delta.body.size)
         return delta
 
     class Worker(ModelWorker):
