@@ -49,6 +49,9 @@ the rebuild then write under 1.5% of the model for each step, if a step changes 
 _SPREAD: Final = 0.3
 """Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""
 
+VERIFY_BYTES_PER_S: Final = 200e6
+"""Readers and publishes wait for a slot's verification and repair as long as one pass takes at this rate."""
+
 _METADATA_WAIT_S: Final = 5.0
 """How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
 
@@ -318,6 +321,7 @@ class OnDemand:
         return _Demand(orders[-1], True, reason) if orders else None
 
     async def _wait(self, demand: _Demand, patience_s: float) -> int:
+        check_s = 0.0
         self._schedule.wake()
         while True:
             changed, slot = self._versions.changes(), self._slot_for(demand)
@@ -326,7 +330,9 @@ class OnDemand:
             base = self._pending.base()
             if demand.exact and base is not None and base.order > demand.order:
                 return demand.order[1]  # a rebuild that was already running went past it
-            if patience_s <= 0 and self._schedule.rebuilding is None:
+            unchecked = sum(each.layout.size for each in self._slots.slots() if each.suspect or each.withdrawn)
+            check_s = max(check_s, unchecked / VERIFY_BYTES_PER_S)  # its own rebuild may be what finds the damage
+            if patience_s + check_s <= 0 and self._schedule.rebuilding is None:
                 cause = self._failures.last.detail if self._failures.last else "its slot or its patches are not ready"
                 what = f"version {demand.order[1]} of {self._slots.stream}"
                 raise SlotsBusyError(f"{what} cannot be rebuilt now: {cause}; try again")

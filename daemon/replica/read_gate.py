@@ -23,15 +23,12 @@ from .building.builder import VersionBuilder
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
-from .on_demand import OnDemand
+from .on_demand import VERIFY_BYTES_PER_S, OnDemand
 from .schedule import BuildSchedule, wait_briefly
 from .versions import HeldVersions
 
 LEASE_WAIT_S: Final = 20.0
 """How long a lease request waits for a slot that is being updated in place, verified or repaired."""
-
-VERIFY_BYTES_PER_S: Final = 200e6
-"""A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
 
 
 class ReadGate:
@@ -67,8 +64,7 @@ class ReadGate:
         The context yields the version to lease. On a host that rebuilds at each step, that is `version`, at once.
         Raises SlotsBusyError if no rebuild can run for LEASE_WAIT_S, plus the time to verify a slot that needs it.
         """
-        unchecked = sum(slot.layout.size for slot in self._slots.slots() if slot.suspect or slot.withdrawn)
-        return self._rebuilds.in_slot(version, reason, LEASE_WAIT_S + unchecked / VERIFY_BYTES_PER_S)
+        return self._rebuilds.in_slot(version, reason, LEASE_WAIT_S)
 
     async def lease_when_served(
         self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None

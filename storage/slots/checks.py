@@ -148,18 +148,24 @@ class Verifier:
         self._calm = threading.Condition(self._lock)
 
     def verify_slot(
-        self, slot: Slot, digests: bytes, threads: int | None = None, pace: Callable[[int], bool] | None = None
+        self,
+        slot: Slot,
+        digests: bytes,
+        threads: int | None = None,
+        pace: Callable[[int], bool] | None = None,
+        *,
+        early: Callable[[list[int]], object] | None = None,
     ) -> list[int]:
         """Return the numbers of the blocks of a slot that differ from a digest table.
 
         The slot is held for some blocks at a time only, so that a step does not wait for a scrub of its spare; one
         that was taken meanwhile is a SlotGoneError, one that has lost a file or a part of it a SlotDamagedError.
         `pace(size_bytes)` is called after each run of blocks and may wait; when it answers False, this ends with
-        VerifyStoppedError.
+        VerifyStoppedError. `early(numbers)` gets the first wrong blocks at once, unless the last run finds them.
         """
         threads = threads or self._threads
         blocks = checked_blocks(slot.layout, digests)
-        bad = []
+        bad: list[int] = []
         with self._glance(slot) as mapped:
             with self._lock:
                 found = self._inventory.get(slot)
@@ -172,6 +178,9 @@ class Verifier:
                 last = min(first + RUN_BLOCKS * threads, len(blocks))
                 with self._glance(slot) as mapped:
                     bad += compare_blocks(mapped, blocks, digests, first, last, spread)
+                if bad and early and last < len(blocks):
+                    early(bad)
+                    early = None
                 if pace and not pace(sum(size for _, _, size in blocks[first:last])):
                     raise VerifyStoppedError(f"verification of {slot.path} was stopped before its end")
         found.verified = fingerprint

@@ -232,6 +232,7 @@ class Updater:
                 raise PutOffError
         if self.state.model.applied and follower.on_demand:
             self.old_files.took_relative = not self.loader.relative_problem
+        await self.doubt_check.check_old_files()
         await self.slots.repair_if_suspect(version)
 
     async def _files_before(self, version: VersionInfo) -> VersionInfo | None:

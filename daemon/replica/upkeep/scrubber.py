@@ -29,6 +29,7 @@ from ....storage.errors import (
     StorageError,
     VerifyStoppedError,
 )
+from ....storage.patch.damage import damage_in_blocks
 from ....storage.slots.manager import Slot
 from ...runtime.threads import finish, in_thread
 from ..replica import Replica
@@ -243,12 +244,19 @@ class Scrubber:
         return damaged
 
     async def _verify(self, slot: Slot, digests: bytes, *, urgent: bool) -> list[int]:
-        """Return the numbers of the wrong blocks. A routine check runs slowly, in one thread."""
+        """Return the numbers of the wrong blocks. A routine check runs slowly, in one thread, until it finds one."""
         slots = self._replica.slots
         share = 1.0 if urgent or self._is_served_unproven(slot) else self._share
         threads = self._replica.threads if share == 1.0 else 1
         done = self.checking.add if self.checking is not None else None
-        return await in_thread(partial(slots.verifier.verify_slot, slot, digests, threads), share, done)
+
+        def found(bad: list[int]) -> None:
+            """Keep the finding from a restart, and the slot from readers, since the rest of the pass may take hours."""
+            slots.auditor.suspect(slot, f"block {bad[0]} is wrong", damage_in_blocks(slot.layout, bad))
+            if share < 1.0:
+                raise VerifyStoppedError(f"the verification of {slot.path} starts again at full speed")
+
+        return await in_thread(partial(slots.verifier.verify_slot, slot, digests, threads, early=found), share, done)
 
     async def _found(self, slot: Slot, bad: list[int], digests: bytes, *, repair: bool) -> int:
         """Act on what a check found; returns how many wrong blocks are left."""

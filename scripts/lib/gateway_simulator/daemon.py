@@ -109,7 +109,8 @@ class Daemon:
         replica.damage.find(now_s)
         replica.damage, first, last = None, (0, replica.damaged_from), (0, replica.fetched)
         name = f"{self.name}-{next(self._numbers)}"
-        replica.doubts = [*replica.doubts, schemas.Doubt(id=name, first=first, last=last, at=now_s, reason="damage")]
+        doubt = schemas.Doubt(id=name, first=first, last=last, at=now_s, reason="damage", files=())
+        replica.doubts = [*replica.doubts, doubt]
         self._world.reach(self.name, "doubt", f"{stream} {first[1]} to {last[1]}")
         for lease in self.leases.values():
             lease.voided |= lease.version.stream == stream and lease.version.number >= first[1]

@@ -23,7 +23,7 @@ class Rank:
         self.manifest = ""
         self.asleep = False
         self._world, self._faults, self._daemon = world, faults, daemon
-        self._relative = self._calibrated = self._checked = False
+        self._relative = self._calibrated = self._checked = self._disputed = False
         self._calibrating: bool | None = None
         """While a calibration is unfinished, whether it prepares for relative deltas."""
         self._staged: tuple[plugin.Stage, tuple[Damage, ...]] | None = None
@@ -37,6 +37,7 @@ class Rank:
     def forget(self) -> None:
         """Hold no known version."""
         self.manifest, self._staged, self._relative, self._calibrating = "", None, False, None
+        self._disputed = False
 
     def reload(self, path: str) -> None:
         """Load a whole version. With the plugin, that can also fail silently. Raises RankError."""
@@ -69,6 +70,8 @@ class Rank:
             manifest=self.manifest,
             asleep=self.asleep,
             compares=True,
+            clears_doubts=True,
+            mismatched=("weight",) * self._disputed,
             relative=self._relative,
             relative_problem="" if self._relative else "unprepared",
         )
@@ -76,7 +79,9 @@ class Rank:
     def _run(self, command: plugin.Command) -> Reply | None:
         if self.asleep:
             raise RankError("the engine is asleep")
-        if self._calibrating is not None and not isinstance(command, plugin.Continue):
+        if isinstance(command, plugin.ClearDoubt):
+            return self._clear_doubt(command)
+        if self._disputed or (self._calibrating is not None and not isinstance(command, plugin.Continue)):
             self.forget()
         match command:
             case plugin.Inspect(path):
@@ -107,6 +112,21 @@ class Rank:
             case plugin.Forget():
                 self.forget()
         return None
+
+    def _clear_doubt(self, command: plugin.ClearDoubt) -> Reply:
+        if self.manifest != command.manifest or not self._calibrated:
+            raise RankError(f"the worker does not hold version {command.version}")
+        if self._world.scenario.repacks and command.tensors is None and not self._relative:
+            raise RankError("the engine transforms a tensor")
+        if not self._daemon.is_up or self._pass != command.name:
+            self._pass = command.name
+            return Reply(pending=True)
+        if self._differs(Weights(command.version)):
+            self.forget()
+            return Reply(mismatched=("weight",))
+        self._disputed = False
+        self._world.reached["sums that match after a doubt"] += 1
+        return Reply(compared=2, elements=2)
 
     def _calibrate(self, *, sliced: bool) -> Reply | None:
         if self._calibrating is not None:
@@ -165,7 +185,10 @@ class Rank:
                 damage.find(self._world.loop.now_s)
         self._mismatched = self.weights.damage
         self._world.reached[f"mismatch with the {against}"] += 1
-        self.forget()
+        if name and against == "files":
+            self._disputed = True
+        else:
+            self.forget()
         return Reply(mismatched=("weight",))
 
     def _differs(self, expected: Weights) -> bool:

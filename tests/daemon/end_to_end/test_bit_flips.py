@@ -136,7 +136,7 @@ def test_what_no_slot_here_can_mend_comes_in_blocks_from_another_node(own_fleet,
     fleet.check(node, stream, 1, files_of(directory))
 
 
-def test_a_version_that_nobody_can_mend_is_built_anew(own_fleet, stream, tmp_path):
+def test_a_stored_snapshot_mends_a_version_without_any_peer(own_fleet, stream, tmp_path):
     fleet = own_fleet
     node = fleet.add("node", "eu-west/b")
     directory = write(tmp_path / "1", model())
@@ -144,7 +144,7 @@ def test_a_version_that_nobody_can_mend_is_built_anew(own_fleet, stream, tmp_pat
     twin_of(node, stream, 1)
     fleet.head.stop()
     flip_all_copies(node, stream)
-    assert sum(slot["left"] for slot in verified(node, stream, "--repair", expect=Exit.DAMAGED)) >= 1
+    assert sum(slot["left"] for slot in verified(node, stream, "--repair")) == 0
     fleet.check(node, stream, 1, files_of(directory))
 
 

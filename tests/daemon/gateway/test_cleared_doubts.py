@@ -122,6 +122,17 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monk
         assert (await running).status == status
 
 
+async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(fleet_of):
+    async with fleet_of(rebuild="on_demand") as fleet:
+        for version in 1, 2:
+            await publish(fleet, version)
+            await fleet.node.node.service.wait(STREAM, version, 20)
+        flip(fleet, "experts")
+        await fleet.serve()
+        assert [(move.version, move.method) for move in (await fleet.gateway.at(2)).moves] == [(1, "full"), (2, "full")]
+        assert fleet.holds(2)
+
+
 async def test_an_engine_with_an_older_plugin_is_reloaded(fleet_of, monkeypatch):
     describe = Worker._describe
     monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))

@@ -352,8 +352,12 @@ async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
 
 
 @pytest.mark.usefixtures("silent_damage")
-@pytest.mark.parametrize("rename", [False, True])
-async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_block(root, rename):
+@pytest.mark.parametrize(("rename", "repairs"), [(False, False), (True, False), (True, True)])
+async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_block(
+    root, monkeypatch, rename, repairs
+):
+    if not repairs:
+        monkeypatch.setattr("patchswarm.daemon.replica.version_reader.VersionReader.copies", lambda *_: iter(()))
     async with head_of(root, slots=1) as head, member_of(head, root) as member:
         made = await publish(head, root, 0)
         for step in range(1, 5):
@@ -364,7 +368,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
                 tree[f"a{step}.safetensors"] = tree.pop("model-00001.safetensors")
             made = await head.publish(STREAM, write_tree(root / f"step-{step}", tree))
             assert read_tree(made.slot.path) == read_tree((await member.committed(STREAM, step + 1)).path) == tree
-            assert (made.patch_bytes > made.full_bytes / 10) == (step == 3)
+            assert (made.patch_bytes > made.full_bytes / 10) == (step == 3 and not repairs)
             assert len(head.node.replicas[STREAM].slots.slots()) == 1
             assert member.node.replicas[STREAM].failures.last is None
 

@@ -223,7 +223,8 @@ async def test_a_flipped_bit_costs_one_block_of_any_version(pair_of, monkeypatch
         pair.flip(slot.version, twin=slot.twin)
     match finder:
         case "scrub":
-            pair.host.node.upkeeps[STREAM].set_pace(every_s=0.05, share=1.0)
+            monkeypatch.setattr("patchswarm.storage.slots.checks.RUN_BLOCKS", 1)
+            pair.host.node.upkeeps[STREAM].set_pace(every_s=0.05, share=0.5)
             pair.replica.versions.notify()
         case "verify":
             assert [(each.bad, each.left) for each in await pair.service.verify(STREAM, repair=True)] == [(1, 0)]
@@ -254,4 +255,14 @@ async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of
     async with AsyncClient(pair.host.config.local.socket) as client:
         assert (await client.delta(STREAM, 3, 4, relative=True))["w0"].indices.tolist() == [4]
     assert (pair.replica.pending.base().version, sent) == (1, [slot.layout.files[1].size] * (slots == 1))
+    await pair.read()
+
+
+async def test_a_slot_that_no_peer_can_repair_is_fetched_again(pair_of, monkeypatch):
+    pair = await pair_of(slots=1)
+    delete_snapshot(pair.host)
+    monkeypatch.setattr(pair.replica.reader, "copies", lambda *_: iter(()))
+    pair.flip(1)
+    assert [each.left for each in await pair.service.verify(STREAM, repair=True)] == [1]
+    await pair.host.committed(STREAM, 1)
     await pair.read()

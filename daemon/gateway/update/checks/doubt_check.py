@@ -18,7 +18,7 @@ from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Forget, Reply
 from ...core.events import Compared, Doubted, Lost
-from ...drivers.base import EngineError
+from ...drivers.base import EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
 from ..context import UpdateContext
@@ -68,6 +68,19 @@ class DoubtCheck:
             if tensors != ():
                 self._gate.cut(self._switch.on_overwritten_weights(), EngineUnavailableError(why))
             _log.info("doubt cleared by the signed sums", stream=self._state.model.name, version=applied.version)
+
+    async def check_old_files(self) -> None:
+        """Check an engine that has loaded files which no rebuild has hashed for it, before it catches up and serves.
+
+        Raises WeightsDifferError or another EngineError.
+        """
+        model = self._state.model
+        if model.catches_up and self._slots.is_as_loaded and self._context.uses_sums(self._context.model):
+            async with self._context.engine_lock:
+                if model.applied:
+                    with contextlib.suppress(EngineAnswerError):  # an older plugin has only the verification passes
+                        await self._prove(model.applied, ())
+                    self._slots.is_as_loaded = False
 
     async def second_opinion(self, version: VersionInfo, replies: list[Reply]) -> list[Reply]:
         """Return the replies to a comparison with files, or those of the sums if they show that the files are wrong.

@@ -28,6 +28,8 @@ class SlotHealth:
     def __init__(self, context: UpdateContext) -> None:
         self._context, self._gate, self._group = context, context.gate, context.group
         self._group.on_voided = self._voided
+        self.is_as_loaded = False
+        """Whether the model has had neither a delta nor a check by the sums since its last load."""
 
     def label(
         self, version: VersionInfo, path: str | None, doubts: frozenset[str] = frozenset(), *, by_delta: bool = False
@@ -36,6 +38,8 @@ class SlotHealth:
         follower, applied = self._context.followers[version.stream], identity(version)
         if follower.target.adapter and doubts:  # a flush would have to drain the other streams' requests
             applied = replace(applied, salt=digest(" ".join(sorted(doubts)).encode()).hex()[:8])
+        if not follower.target.adapter:
+            self.is_as_loaded = not by_delta
         if self._gate.state.doubters and not follower.target.adapter:
             self._gate.cut_all(EngineUnavailableError("weights in doubt were replaced before they could be checked"))
         self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta, repaired=follower.doubts.clear(doubts)))
