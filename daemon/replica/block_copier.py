@@ -181,7 +181,7 @@ class BlockCopier:
                 return
 
     async def _fill(self, reading: Reading) -> bytes:
-        """Write the missing blocks, and then the outdated ones. Returns another version if the copy must go on there."""
+        """Write the missing blocks, then the outdated ones. Returns another version if the copy must go on there."""
         copy, size, refusals = self._copy, self._reader.window_blocks, 0
         reading.later_bytes = copy.layout.size
         while (blocks := copy.missing(size)) or self._runs:

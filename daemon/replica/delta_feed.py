@@ -16,21 +16,27 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import accumulate
 from typing import Final
 
 from ...protocol.bitmap import iterate
+from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Route, Transition
-from ...storage.slots.change_log import Changes
+from ...storage.slots.change_log import Changes, budget_bytes
 from ...storage.slots.doubts import ANYWHERE, IN_WEIGHTS, Damage, Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..runtime.threads import finish
-from .building.builder import EarlyBuild
+from .building.builder import DECODED_PER_PATCH_BYTE, EarlyBuild
 from .building.staging import Staging
 from .schedule import BuildSchedule
 
 _FOLLOW_S: Final = 60.0
 """Steps are staged for this long after a reader stopped waiting for a delta, since it waits again after its update."""
+
+_PORTION_STEPS: Final = 64
+_PORTION_WAIT_S: Final = 300.0
+"""The rest of a long chain waits this long for a reader to take its next delta."""
 
 
 class DeltaFeed:
@@ -42,6 +48,8 @@ class DeltaFeed:
         self._early = early
         self._schedule = schedule
         self._stage_until_s = 0.0
+        self._reader_at, self._reader_until_s = 0, 0.0  # the version of the last reader that followed the latest
+        self._portion: Transition | None = None  # the end of the last portion, until a reader has reached it
         self._arrival = asyncio.Event()
         self._prepare_delta: Callable[[], Awaitable[object]] | None = None
         self._handed_out: dict[bytes, Order] = {}  # by publish ID: patches in deltas that no build has checked yet
@@ -82,6 +90,30 @@ class DeltaFeed:
         self._stage_until_s = max(self._stage_until_s, time.monotonic() + wait_s + _FOLLOW_S)
         self._prepare_delta = prepare
         self._schedule.in_use()
+
+    def follows_from(self, version: int, wait_s: float) -> None:
+        """Note that a reader holds a version, and waits for an absolute delta to any later one."""
+        if self._portion is None or version != self._reader_at:
+            self._reader_at, self._reader_until_s = version, time.monotonic() + wait_s + _FOLLOW_S
+        if self._portion is not None and version >= self._portion.version:
+            self._portion = None
+            self._schedule.wake()
+
+    def portion(self, route: tuple[Transition, ...]) -> tuple[Transition, ...]:
+        """Return the first patches of a chain that may be built now. If there are none, a wakeup follows.
+
+        The changes of a long chain exceed the change log, and a reader of absolute deltas would have to load in full.
+        """
+        current, silent_s = self._slots.current(), time.monotonic() - self._reader_until_s
+        if self._slots.on_demand or current is None or current.manifest != route[0].source:
+            return route
+        if self._portion and self._portion.target == current.manifest and silent_s < _PORTION_WAIT_S:
+            self._schedule.retry_later()
+            return ()
+        room_bytes = budget_bytes(current.layout) // (2 * DECODED_PER_PATCH_BYTE)  # half is left for slower readers
+        count = sum(total <= room_bytes for total in accumulate(map(size_of, route[:_PORTION_STEPS])))
+        self._portion = route[count - 1] if silent_s < 0 and 0 < count < len(route) else None
+        return route[:count] if self._portion else route
 
     async def stage_early(self, patch: PatchState, current: Slot) -> bool:
         """Decode the chunks that have arrived, if the patch is to be staged. Returns whether it still is."""

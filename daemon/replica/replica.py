@@ -235,9 +235,9 @@ class Replica:
                 if self.pending.awaits_chunks:
                     self.schedule.retry_later()
             route = self.schedule.route
-            if route and self._may_follow(route):
+            if route and self._may_follow(route) and (portion := self.deltas.portion(route)):
                 self.schedule.route = None
-                if not await self._try(partial(self._follow, route)) and self.schedule.route is None:
+                if not await self._try(partial(self._follow, portion)) and self.schedule.route is None:
                     self.schedule.route = route if self._can_follow(route) else None
             if self.schedule.standby_chain and self.schedule.route is None:
                 await self._try(self._update_standby)

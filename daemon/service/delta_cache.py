@@ -137,6 +137,8 @@ class DeltaCache:
         deadline_s = time.monotonic() + timeout_s
         if not relative:
             replica.deltas.expect(timeout_s, partial(self._prepare, replica))
+            if end is None:
+                replica.deltas.follows_from(start, timeout_s)
         prepared: set[bytes] = set()
         while True:
             replica.schedule.in_use()

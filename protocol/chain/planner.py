@@ -17,7 +17,7 @@ from ..gossip.state import Gossip
 from ..swarm.effects import Effect, RouteReady
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState
-from ..wire.manifest import Route, Transition
+from ..wire.manifest import NodeRecord, Route, Subject, Transition
 from .shortest_path import plan_route
 
 _UNOBTAINABLE: Final = 2**50
@@ -25,6 +25,9 @@ _UNOBTAINABLE: Final = 2**50
 
 _METADATA_TICKS: Final = 5
 """Seconds for which a planned patch's metadata may lack an offer. Offers of metadata can trail those of data."""
+
+_DETOUR_TICKS: Final = 3
+"""Seconds for which a host waits for missing steps. It waits ten times as long for announced records."""
 
 _NEAR: Final = 4
 """This many bytes available at this site cost as much as one byte from another site."""
@@ -59,6 +62,7 @@ class FollowedStream:
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
     relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
     is_cramped: bool = False  # space was refused since `held` last changed, so steps are not preferred
+    detour_tick: float = math.inf  # since when steps are awaited
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
 
 
@@ -87,9 +91,12 @@ class ChainPlanner:
         """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.prefers_steps = False
         """Whether this host rebuilds on demand, so that any other patch costs it a pass over the model."""
+        self.own_record: Callable[[], NodeRecord | None] = lambda: None
+        """Tells whether this host serves a version, and has engines. Steps keep their deltas small."""
         self.prefers_copy: dict[str, Callable[[tuple[Transition, ...]], bool]] = {}
         """By stream, what says whether blocks will be copied instead of a chain that begins with a snapshot."""
         self.following: dict[str, FollowedStream] = {}
+        self._ticks = 0
         self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
@@ -233,11 +240,40 @@ class ChainPlanner:
         if following.partial:
             held, known = frozenset((following.partial,)), [each for each in known if each.source]
         cheapest = plan_route(held, target, known, self._cost, bad)
-        if not self.prefers_steps or following.is_cramped or all(patch.kind is Route.STEP for patch in cheapest or ()):
+        if not cheapest or following.is_cramped:
             return cheapest
-        steps = plan_route(held, target, [each for each in known if each.kind is Route.STEP], self._cost, bad)
-        limit = min(_STEPS_WORTH * self._bytes_left_of(cheapest) + 1, _UNOBTAINABLE)
-        return steps if steps is not None and self._bytes_left_of(steps) < limit else cheapest
+        own, limit = self.own_record(), _STEPS_WORTH * self._bytes_left_of(cheapest) + 1
+        serves = [(h.epoch, h.version) for h in own.all_heads if h.stream == following.stream] if own else []
+        leaps = (each for each in cheapest if each.kind is not Route.STEP)
+        skips_served = any([self._order(each.source) or (0, 0)] < serves for each in leaps)
+        newest = max(held, key=lambda each: self._order(each) or (0, 0), default=b"")
+        choices = []
+        if (self.prefers_steps or (serves and own and own.engines)) and any(p.kind is not Route.STEP for p in cheapest):
+            choices.append([each for each in known if each.kind is Route.STEP and each.source])
+        if serves and (skips_served or cheapest[0].source != newest) and target in self._gossip.manifests:
+            # A chain that bypasses the served version may be small, but no delta leads along it: engines would reload.
+            held, limit = frozenset((newest,)), self._gossip.manifests[target].size
+            choices.append([each for each in known if each.source])
+        for patches in choices:
+            chain = plan_route(held, target, patches, self._cost, bad)
+            if (left := self._bytes_left_of(chain)) < min(limit, _UNOBTAINABLE):
+                return chain
+            if serves and left >= _UNOBTAINABLE and self._awaits_steps(following, cheapest):
+                return None
+        return cheapest
+
+    def _awaits_steps(self, following: FollowedStream, detour: tuple[Transition, ...]) -> bool:
+        """Whether the steps that a chain avoids may yet turn up. After an outage, records arrive in any order."""
+        gossip = self._gossip
+        manifests = ((patch, gossip.manifests.get(patch.target)) for patch in detour)
+        if following is not self.following.get(following.stream) or all(
+            m and m.attempt == p.attempt for p, m in manifests
+        ):
+            return False  # each of its versions was published that way
+        following.detour_tick = min(following.detour_tick, self._ticks)
+        records = (each.digest for each in gossip.headers(following.stream) if each.subject is Subject.TRANSITION)
+        patience = _DETOUR_TICKS if all(name in gossip.transitions for name in records) else 10 * _DETOUR_TICKS
+        return self._ticks - following.detour_tick < patience
 
     def _is_ahead(self, manifest: bytes, held: frozenset[bytes]) -> bool:
         """Whether a version is newer than all that are held."""
@@ -320,6 +356,10 @@ class ChainPlanner:
 
         Without its index, a patch's chunks cannot be requested, so a stale offer of them would never be withdrawn.
         """
+        self._ticks += 1
+        for following in self.following.values():
+            if following.route is not None and all(each.kind is Route.STEP for each in following.route):
+                following.detour_tick = math.inf
         planned = {patch.attempt for each in self.following.values() for patch in each.route or ()}
         self._unoffered = {
             attempt: self._unoffered.get(attempt, 0) + 1
@@ -381,7 +421,7 @@ class ChainPlanner:
             needs_no_slot = following.partial or following.stream in self.seeding
             version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
-            if self.prefers_steps and not (following.has_room or following.is_cramped):
+            if not (following.has_room or following.is_cramped):
                 following.is_cramped = True
                 self.plan_soon(following.stream, 0.0)
         return following.has_room

@@ -76,6 +76,7 @@ class Downloader:
         fanout = HaveFanout(gossip, self.plans, node)
         self.inventory = ChunkInventory(gossip, peers, emit, has, fanout, self._local_site)
         self.planner = ChainPlanner(gossip, peers, self.inventory.patches, emit, self._local_site)
+        self.planner.own_record = lambda: gossip.nodes.get(node)
         self.mirror_fallback = MirrorFallback(self.planner, self.inventory.patches, peers, rng)
         self.duplicate_bytes = 0
         self._gossip = gossip

@@ -131,17 +131,17 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     await run.check(await run.add("new"))
 
 
-async def test_a_site_that_missed_forty_steps_takes_them_once(run, steps=40):
+async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
     await run.reaches(*hosts)
     await run.nodes.aclose()
-    for _ in range(steps):
+    for _ in range(40):
         await run.step()
     hosts = [await run.nodes.enter_async_context(Single(each.home, each.config).running()) for each in hosts]
     await run.reaches(*hosts)
     patches = [each for each in run.head.driver.view.complete("s") if each.kind is Route.STEP and each.source]
     metadata = {chunk for each in patches for ref in each.parts[0].blobs for chunk in ref.chunks}
     assert across_sites(*hosts) <= 1.2 * (sum(map(size_of, patches)) + sum(size for _, size in metadata))
-    assert [len(host.node.replicas["s"].pending.steps) for host in hosts] == [steps, steps]
+    assert [len(host.node.replicas["s"].pending.steps) for host in hosts] == [40, 40]
     await run.check(hosts[0])
