@@ -42,8 +42,8 @@ MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
 
 AUTO_STEPS: Final = 320
-AUTO_SHARE: Final = 1.25
-"""By default, a chain is long at this many steps or this share of the model, for which a home is sized. The patches and
+AUTO_SHARE: Final = 1.6
+"""By default, a chain is long at this many steps or this share of the model, if the disk has room. The patches and
 the rebuild then write under 1.5% of the model for each step, if a step changes at most 1% of it."""
 
 _SPREAD: Final = 0.3
