@@ -292,7 +292,7 @@ def test_mistakes_are_explained_on_every_rank(cluster, two):
 def test_another_world_size_continues_the_stream(cluster, two, four):
     for versions, ranks in zip((2, 4, 6), (two, four, two), strict=True):
         ranks.run(jobs.start, "elastic")
-        cluster.step(ranks)
+        assert is_small(cluster.step(ranks)) == (versions > 2)
         result = cluster.step(ranks)
         assert is_small(result)
         assert result.version == versions
@@ -325,7 +325,7 @@ def test_ordinary_and_sharded_publishes_alternate(cluster, four):
     cluster.until(lambda: not any(stored_bytes(node, "mixed") for node in cluster.trainers))
 
 
-def test_a_damaged_share_is_sent_whole_once(cluster, four):
+def test_a_damaged_share_is_made_again(cluster, four):
     four.run(jobs.start, "damaged")
     cluster.step(four)
     for path in (slot_dir(cluster.trainers[1]) / ".shares" / "damaged").iterdir():
@@ -335,11 +335,12 @@ def test_a_damaged_share_is_sent_whole_once(cluster, four):
 
     result = cluster.step(four)
 
-    assert result.changed_fraction == pytest.approx(0.5, abs=0.05)
+    assert is_small(result)
+    assert not result.warnings
     assert is_small(cluster.step(four))
 
 
-def test_a_replaced_node_or_lost_chunks_cause_a_snapshot(cluster, two):
+def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_current(cluster, two):
     def snapshots():
         return sorted(patch.version for patch in patches(cluster.head, "replaced") if patch.kind == "full")
 
@@ -349,13 +350,19 @@ def test_a_replaced_node_or_lost_chunks_cause_a_snapshot(cluster, two):
         ranks.run(jobs.start, "replaced")
         cluster.step(ranks)
         cluster.step(ranks)
-        assert snapshots() == [1, 2]
+        assert snapshots() == [1]
 
         (node.home / "chunks").rename(cluster.folder())
         cluster.until(lambda: "deleted by another process" in node.log.read_text())
         assert is_small(cluster.step(ranks))
-        cluster.step(ranks)
-        assert snapshots() == [1, 2, 4]
+        assert snapshots() == [1]
+
+        for host in (cluster.host, cluster.trainers[3]):
+            host.stop()
+        ranks.run(jobs.train)
+        assert is_small(ranks.run(jobs.publish)[0])
+        ranks.run(jobs.publish)
+        assert snapshots() == [1, 5]
 
 
 def test_a_host_on_the_released_commit_follows(cluster, four):

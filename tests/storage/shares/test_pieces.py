@@ -1,0 +1,48 @@
+"""A share can be read as pieces of its version, and several shares can be verified together."""
+
+import numpy as np
+import pytest
+
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.sharding.block_hashes import BlockHasher
+from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.storage.shares.baseline import Baseline, State
+from patchswarm.storage.shares.pieces import ExtentIndex, checksum
+
+
+def test_the_extent_index_keeps_its_format():
+    golden = bytes.fromhex("9291a161c420 0000400000000000 0600000000000000 0000000000000000 0800000000000000")
+    assert ExtentIndex(["a"], np.array([(BLOCK_BYTES, 6, 0, 8)])).encode() == golden
+    assert ExtentIndex.decode(golden).within(BLOCK_BYTES + 2, 10) == [(0, 4, "a", 10)]
+
+
+@pytest.mark.parametrize(
+    ("damaged", "expected"),
+    [("nothing", [(0, b"cd"), (2, b"WXYZ"), (8, b"e")]), ("data/a", [(2, b"WXYZ")]), ("state/extents-*", None)],
+)
+def test_only_intact_pieces_are_read_after_a_restart(tmp_path, damaged, expected):
+    folders, batches = (tmp_path / "state", tmp_path / "data"), {"a": b"abcdefgh", "b": b"WXYZ"}
+    baseline = Baseline(*folders)
+    baseline.rewind(b"")
+    for key, data in batches.items():
+        baseline.store(key, np.frombuffer(data, np.uint8))
+    index = ExtentIndex(["a", "b"], np.array([(0, 4, 0, 0), (10, 4, 0, 4), (4, 4, 1, 0)]))
+    baseline.prepare(State(b"one", checksums={key: checksum(data) for key, data in batches.items()}), index)
+    for path in tmp_path.glob(damaged):
+        path.write_bytes(path.read_bytes()[:-1] + b"!")
+
+    reader = Baseline(*folders).reader(b"one")
+    assert (reader and reader.pieces(2, 9)) == expected
+    assert Baseline(*folders).reader(b"another") is None
+
+
+@pytest.mark.parametrize("fault", ["gap", "flip"])
+@pytest.mark.parametrize("at", [0, 5000, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 99])
+def test_joined_hashes_name_the_block_with_a_wrong_or_missing_byte(fault, at):
+    data = np.frombuffer(np.random.default_rng(0).bytes(2 * BLOCK_BYTES + 100), np.uint8).copy()
+    digests = b"".join(digest(data[start:][:BLOCK_BYTES].tobytes()) for start in range(0, len(data), BLOCK_BYTES))
+    hasher, after = BlockHasher([len(data)]), at + (fault == "gap")
+    data[at] ^= 1
+    parts = [hasher.hash(data, [(0, start, start, end - start)]) for start, end in ((0, at), (after, len(data)))]
+    assert hasher.wrong_blocks(parts, digests) == [at // BLOCK_BYTES]
+    assert hasher.wrong_blocks([], digests) == [0, 1, 2]
