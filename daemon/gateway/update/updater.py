@@ -79,7 +79,7 @@ class Updater:
         self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
-        self.doubt_check = DoubtCheck(context, self.slots, self.switch)
+        self.doubt_check = DoubtCheck(context, self.slots, self.switch.on_overwritten_weights)
         self.verifier = Verifier(context, verify_period_s, self.doubt_check)
         self.turns, self.old_files = self.switch.turns, OldFiles(context)
         self.notes: list[Callable[[], str]] = [self.turns.note]

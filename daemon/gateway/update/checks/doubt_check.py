@@ -10,6 +10,7 @@ update that has it may be waiting for the requests whose output is held back.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -17,12 +18,12 @@ import structlog
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Forget, Reply
+from ...admission import Admission
 from ...core.events import Compared, Doubted, Lost
 from ...drivers.base import EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
 from ..context import UpdateContext
-from ..switch import VersionSwitch
 from .slot_health import SlotHealth
 
 _log: Final = structlog.get_logger(__name__)
@@ -32,11 +33,14 @@ _STALLS: Final = 2
 
 
 class DoubtCheck:
-    """Decides the doubts about one engine's model. `run` is its task."""
+    """Decides the doubts about one engine's model. `run` is its task.
 
-    def __init__(self, context: UpdateContext, slots: SlotHealth, switch: VersionSwitch) -> None:
+    `unproven()` returns the running requests that have used weights for which the present ones cannot vouch.
+    """
+
+    def __init__(self, context: UpdateContext, slots: SlotHealth, unproven: Callable[[], list[Admission]]) -> None:
         self._context, self._gate, self._state = context, context.gate, context.gate.state
-        self._slots, self._switch = slots, switch
+        self._slots, self._unproven = slots, unproven
         self._damaged: VersionInfo | None = None
 
     async def run(self) -> None:
@@ -66,7 +70,7 @@ class DoubtCheck:
         if self._state.model.applied is applied:
             tracker.vouch(doubts)
             if tensors != ():
-                self._gate.cut(self._switch.on_overwritten_weights(), EngineUnavailableError(why))
+                self._gate.cut(self._unproven(), EngineUnavailableError(why))
             _log.info("doubt cleared by the signed sums", stream=self._state.model.name, version=applied.version)
 
     async def check_old_files(self) -> None:
