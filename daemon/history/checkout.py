@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.block_table import block_table
 from ...storage.catalog.database import Catalog
@@ -120,7 +121,7 @@ class CheckoutBuilder:
         copies = await local_copies(replica, starts)
         async with replica.reader.reading(wanted.manifest, within_site=within_site) as reading:
             layout, size, files = reading.layout, replica.reader.window_blocks, Files()
-            blocks = block_table(layout).tolist()
+            blocks, reading.later_bytes = block_table(layout).tolist(), max(0, layout.size - size * BLOCK_BYTES)
 
             def allocate() -> None:
                 with self._space.reserve(folder.parent, layout.size, f"a copy of version {wanted.version}"):

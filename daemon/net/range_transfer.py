@@ -7,18 +7,20 @@ checks the whole that it makes of them.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
+import structlog
 
 from ...protocol.errors import ProtocolError
-from ...protocol.swarm.block_transfer import BLOCKS_PER_PEER, SERVED_PER_PEER, SILENCE_S
+from ...protocol.swarm.block_transfer import BLOCKS_PER_PEER, LONGEST_S, SERVED_PER_PEER, SILENCE_S, SLOW_S
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.messages import MAX_BLOCK_RANGES, PIECE_BYTES, RangePiece, RangeRequest
+from ...storage.errors import StorageError
 from ...storage.patch.spans import Spans, coarse, merged, overlaps, size_of, without
 from .block_transfer import DRAIN_S, SENT_AT_ONCE, SENT_EACH, Body
 
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from .data.chunk_io import ChunkIo
     from .data.priority import TrafficPriority
     from .peer import Peer
+
+_log: Final = structlog.get_logger(__name__)
 
 _MAX_PIECES: Final = 1 << 14
 """An answer ends after this many pieces, which bounds the memory that tiny ones take."""
@@ -81,6 +85,7 @@ class _Link:
     asking: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(BLOCKS_PER_PEER))
     sending: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SENT_EACH))
     served: int = 0
+    slow_until_s: float = 0.0
     skipped_until_s: float = 0.0
 
 
@@ -109,13 +114,18 @@ class RangeTransfer:
         self._sending = asyncio.Semaphore(SENT_AT_ONCE)
 
     async def gather(self, part: BlockPart, connections: Iterable[int]) -> None:
-        """Fill a part from this node's share, and then from each of these peers in turn."""
+        """Fill a part from this node's share, and then from each of these peers in turn, the slow ones last."""
         await asyncio.to_thread(lambda: part.add(self.from_share(part.manifest, part.number)))
-        for number in connections:
+        queue = deque((number, False) for number in connections)
+        while queue:
+            number, is_put_off = queue.popleft()
             if len(part.missing) and number in self._peers:
                 link = self._links.setdefault(number, _Link())
                 async with link.asking:
-                    await self._ask(number, link, part)
+                    if is_put_off or asyncio.get_running_loop().time() >= link.slow_until_s:
+                        await self._ask(number, link, part)
+                    else:
+                        queue.append((number, True))
 
     async def _ask(self, number: int, link: _Link, part: BlockPart) -> None:
         clock = asyncio.get_running_loop().time
@@ -123,14 +133,17 @@ class RangeTransfer:
             return
         request, spans = next(self._requests) % 2**31, coarse(part.missing, MAX_BLOCK_RANGES)
         answer = link.answers[request] = _Answer(size_of(spans))
+        asked_s = clock()
         try:
             self._peers[number].send(RangeRequest(request, part.manifest, part.number, tuple(spans.tolist())))
             async with asyncio.timeout(SILENCE_S):
                 await answer.ended.wait()
         except TimeoutError:
-            link.skipped_until_s = clock() + 10 * SILENCE_S
+            link.skipped_until_s = clock() + LONGEST_S
         finally:
             del link.answers[request]
+        if clock() > asked_s + SLOW_S:
+            link.slow_until_s = clock() + LONGEST_S
         part.add(answer.pieces)
         await asyncio.sleep(self._chunk_io.book_download(size_of(spans) - answer.left_bytes))
 
@@ -161,8 +174,10 @@ class RangeTransfer:
         try:
             async with link.sending, self._sending:
                 part = BlockPart(request.manifest, request.block, request.ranges)
-                with contextlib.suppress(OSError):
+                try:
                     await self.fill(part)
+                except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
+                    _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
                 for offset, data in part.pieces():
                     await self._priority.give_way(len(data))
                     await self._chunk_io.throttle_upload(len(data))

@@ -13,6 +13,7 @@ from typing import Final
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.peer import PeerState
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ...protocol.wire.manifest import NodeRecord
 from ...storage.patch.replay import Extent, Read
 from ...storage.slots.partial_copy import first_blocks
 from ..net.block_transfer import Body
@@ -88,19 +89,27 @@ def share_holders(swarm: Swarm, manifest: bytes) -> list[PeerState]:
 
 
 def copies_elsewhere(swarm: Swarm, stream: str, target: bytes) -> Iterator[Copy]:
-    """Yield the copies in peers' slots and in shares, for a reader of `target`. Some are of other streams."""
+    """Yield the copies in peers' slots and in shares, for a reader of `target`. A peer counts for one copy."""
     site = swarm.downloader.site
     peers = {peer.node: record for peer in swarm.connected() if (record := swarm.gossip.nodes.get(peer.node))}
     for record in peers.values():
         distance = Distance.SITE if record.site == site else Distance.FAR
-        yield from (Copy(head.manifest, distance) for head in record.block_heads)
+        yield from _copy_of(record, stream, distance)
     yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
     sharded = (each for each in swarm.gossip.routes(stream) if len(each.parts) > 1)
     if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
         return
-    if any(part.node == swarm.node or (part.node in peers and peers[part.node].site == site) for part in newest.parts):
+    nodes, trainer = {part.node for part in newest.parts}, swarm.gossip.nodes.get(newest.parts[-1].node)
+    near = {node for node in nodes & peers.keys() if peers[node].site == site}
+    if trainer is not None and trainer.site != site:  # the head would fetch the shares from there
+        near.discard(newest.parts[0].node)
+    if near or swarm.node in nodes:
         yield Copy(newest.target, Distance.SHARES)
     if newest.parts[0].node in peers:  # the head passes on the blocks of the shares and of its own peers
         yield Copy(newest.target, Distance.FAR)
         for record in swarm.presence.online().values():
-            yield from (Copy(head.manifest, Distance.FAR) for head in record.block_heads)
+            yield from _copy_of(record, stream, Distance.FAR)
+
+
+def _copy_of(record: NodeRecord, stream: str, distance: Distance) -> list[Copy]:
+    return [Copy(head.manifest, distance) for head in record.block_heads if head.stream == stream][:1]

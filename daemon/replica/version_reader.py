@@ -11,7 +11,8 @@ Locking: the methods run on the event loop, and take no lock. Any number of read
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import time
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
@@ -25,6 +26,7 @@ from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.chain.two_way_paths import Move, PathsTo
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
+from ...protocol.swarm.block_transfer import SLOW_S
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ...protocol.wire.manifest import Transition
 from ...storage.block_table import block_table
@@ -56,7 +58,10 @@ _MOST_BLOCKS: Final = 128
 """A window has so many blocks for each thread, and so many at most. A read needs about twice that in memory."""
 
 _TRIES: Final = 6
-"""A window is asked of at most this many copies at each distance."""
+"""A window is asked of at most this many copies at each distance, besides those that the site had at first."""
+
+_RETRY_S: Final = 120.0
+"""A copy whose steps could not be fetched is passed over for this long."""
 
 _APPLY_SHARE: Final = 64
 """Applying this many bytes of a patch counts as much as downloading one from another site."""
@@ -75,6 +80,8 @@ class VersionReader:
         self.partial = PartialCopy(slots.directory / DIRECTORY_NAME, threads)
         """The copy that a join fills."""
         self.patches = PatchSupply(slots.stream, driver, store, threads)
+        self.poor: deque[Copy] = deque(maxlen=_TRIES)
+        """The site's last copies that were slow or gave nothing. Its other copies go first."""
 
     async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
         """Return a version's layout and digest table, fetching them if necessary. Raises NotRetainedError."""
@@ -216,7 +223,7 @@ class Reading:
         """What later calls will read. The more, the longer a chain from a near copy is worth preparing."""
         self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
         self._history: Replay | None = None
-        self._unreachable: set[bytes] = set()
+        self._unreachable: dict[bytes, float] = {}  # by source, until when
         self._attempts: set[bytes] = set()
 
     async def blocks(self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = ()) -> list[int]:
@@ -247,21 +254,28 @@ class Reading:
         missing, size_bytes = list[int](), self.later_bytes + sum(size for *_, size in extents.values())
         for left in _windows(extents, self._reader.window_blocks):
             tried, tries = set[Copy](), Counter[Distance]()
+            tries[Distance.SITE] -= sum(each.distance is Distance.SITE for each in self._reader.copies(self.manifest))
             while left:
-                paths = self._reader.paths_to(self.manifest)
+                paths, poor, began_s = self._reader.paths_to(self.manifest), self._reader.poor, time.monotonic()
                 costs = {
                     copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
                     for copy in (*copies, *self._reader.copies(self.manifest))
                     if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
-                    if copy.manifest not in self._unreachable
+                    if self._unreachable.get(copy.manifest, 0) <= began_s
                     if not (self.within_site and copy.distance is Distance.FAR)
                 }
                 if not costs:
                     break
-                copy = min(costs, key=costs.__getitem__)
+                distance = min(costs, key=costs.__getitem__).distance
+                rivals = {
+                    c: cost + (c in poor) * size_bytes // 4 for c, cost in costs.items() if c.distance is distance
+                }
+                copy = min(rivals, key=rivals.__getitem__)
                 tries[copy.distance] += 1
                 if (made := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
                     tried.add(copy)
+                    if distance is Distance.SITE and (not made or time.monotonic() > began_s + SLOW_S):
+                        poor.append(copy)
                     await finish(asyncio.to_thread(for_each, lambda b: sink(*b), made.items(), self._reader.threads))
                     size_bytes -= sum(left.pop(number)[2] for number in made)
             missing += left
@@ -277,7 +291,7 @@ class Reading:
             return None
         except (NotRetainedError, ProtocolError) as error:
             _log.info("a copy cannot be used", copy=short(copy.manifest), reason=str(error))
-            self._unreachable.add(copy.manifest)
+            self._unreachable[copy.manifest] = time.monotonic() + _RETRY_S
             return {}
 
     async def _make(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made:

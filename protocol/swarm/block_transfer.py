@@ -24,12 +24,20 @@ SERVED_PER_PEER: Final = 16
 SILENCE_S: Final = 60.0
 """A peer that sends nothing for this long is not asked for that version again."""
 
+LONGEST_S: Final = 600.0
+"""The same holds for a peer that takes this long over a block, however steadily its bytes come."""
+
+SLOW_S: Final = 10.0
+"""After this long, an idle holder is asked for the block too. If it is first, holders like it are preferred."""
+
 
 @dataclass(slots=True)
 class _PendingBlock:
     manifest: bytes
     block: int
     deadline_s: float
+    asked_s: float
+    is_doubled: bool = False
 
 
 @dataclass(slots=True)
@@ -56,6 +64,7 @@ class BlockTransfer:
         self._wanted: dict[bytes, _Wanted] = {}
         self._requests: dict[tuple[int, int], _PendingBlock] = {}  # by connection and request number
         self._serving: dict[int, int] = {}  # blocks being sent, by connection
+        self._slow: dict[bytes, float] = {}  # node -> until when other holders are preferred
         self._next = 0
         self._idle_until_s = 0.0
 
@@ -127,6 +136,8 @@ class BlockTransfer:
         holders = [peer for peer in peers if self._advertises(peer, manifest)]
         if wanted.within_site or any(peer.site == self.site for peer in holders):
             peers, holders = ([peer for peer in each if peer.site == self.site] for each in (peers, holders))
+        if any(peer.node not in self._slow for peer in holders):
+            peers = [peer for peer in peers if peer.node not in self._slow]
         if not any(peer.record and peer.record.seeding for peer in peers) or manifest not in self._gossip.manifests:
             return peers
         stream = self._gossip.manifests[manifest].stream
@@ -137,7 +148,7 @@ class BlockTransfer:
 
     def _send_request(self, peer: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
         number, self._next = self._next, (self._next + 1) % 2**31
-        self._requests[peer.number, number] = _PendingBlock(manifest, block, now_s + SILENCE_S)
+        self._requests[peer.number, number] = _PendingBlock(manifest, block, now_s + SILENCE_S, now_s)
         wanted.asked.add(block)
         self._emit(Send(peer.number, BlockRequest(number, manifest, block, wanted.pin)))
 
@@ -171,7 +182,7 @@ class BlockTransfer:
         """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""
         for (peer, _), pending in self._requests.items():
             if peer == number:
-                pending.deadline_s = now_s + SILENCE_S
+                pending.deadline_s = min(now_s + SILENCE_S, pending.asked_s + LONGEST_S)
 
     def hold_off(self, until_s: float) -> None:
         """Send no block requests before `until_s`, to stay within the download limit."""
@@ -190,6 +201,10 @@ class BlockTransfer:
         if pending is not None and wanted is not None:
             wanted.asked.discard(pending.block)
             wanted.blocks.discard(pending.block)
+            for (other, _), each in self._requests.items():
+                is_same = (each.manifest, each.block) == (pending.manifest, pending.block)
+                if is_same and each.asked_s < pending.asked_s and other in self._peers:
+                    self._slow[self._peers[other].node] = now_s + LONGEST_S
         self.request(now_s)
 
     def request_again(self, number: int, request: int, now_s: float) -> None:
@@ -209,12 +224,25 @@ class BlockTransfer:
         self.request(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Treat requests past their deadline as refused. Call once a second."""
+        """Treat requests past their deadline as refused, and double the slow ones. Call once a second."""
+        self._slow = {node: until_s for node, until_s in self._slow.items() if until_s > now_s}
         for (number, request), pending in list(self._requests.items()):
             peer = self._peers.get(number)
             if peer is not None and pending.deadline_s <= now_s:
                 self._refused(peer, request, now_s)
         self.request(now_s)
+        for pending in list(self._requests.values()):
+            if not pending.is_doubled and now_s >= max(pending.asked_s + SLOW_S, self._idle_until_s):
+                self._double(pending, now_s)
+
+    def _double(self, pending: _PendingBlock, now_s: float) -> None:
+        manifest, wanted = pending.manifest, self._wanted[pending.manifest]
+        busy = {number for number, _ in self._requests}
+        idle = (peer for peer in self._sources(manifest, wanted) if peer.number not in busy)
+        holder = next((peer for peer in idle if self._advertises(peer, manifest)), None)
+        if holder is not None and pending.block in wanted.blocks:
+            pending.is_doubled = True
+            self._send_request(holder, manifest, pending.block, wanted, now_s)
 
     def _refused(self, peer: PeerState, request: int, now_s: float) -> None:
         pending = self._requests.pop((peer.number, request), None)

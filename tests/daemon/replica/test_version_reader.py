@@ -9,7 +9,10 @@ import pytest
 from daemon.single import member_of, until
 from support.socket_ranks import SIZE, Ranks, steps
 
+from patchswarm.daemon.net import range_transfer
 from patchswarm.daemon.net.range_transfer import BlockPart
+from patchswarm.daemon.replica import version_reader
+from patchswarm.daemon.replica.copies import Copy, Distance
 from patchswarm.protocol.scheduler import head_relay, plans
 from patchswarm.protocol.wire.messages import RangePiece
 from patchswarm.storage.errors import NoSpaceError
@@ -71,6 +74,36 @@ async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
     assert await read(head, fleet.names[3]) == DATA[3]
     assert received(head, "wan") - before[0] == SIZE
     assert await head.driver.peers.blocks.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
+
+
+async def test_empty_copies_in_the_site_neither_hide_a_good_one_nor_are_asked_again(fleet, monkeypatch):
+    reader, asked = fleet.head.node.replicas["s"].reader, []
+    copies = [Copy(fleet.names[4], Distance.SITE, name) for name in ("empty", "empty too", "good")]
+
+    async def download(copy, *_):
+        asked.append(copy)
+        return {0: DATA[4]} if copy.name == "good" else {}
+
+    monkeypatch.setattr(version_reader, "_TRIES", 1)
+    reader.copies, reader.download = lambda _: copies, download
+    assert [await read(fleet.head, fleet.names[4]) for _ in range(2)] == [DATA[4]] * 2
+    assert asked == [*copies, copies[2]]
+
+
+async def test_a_peer_that_cannot_read_says_so_and_a_slow_one_goes_last(fleet, monkeypatch):
+    links, asked = {peer.node: peer.number for peer in fleet.head.driver.swarm.connected()}, []
+    order, ranges = [links[each.driver.node] for each in (fleet.trainer, fleet.host)], fleet.head.driver.peers.ranges
+
+    async def fail(part):
+        asked.append(part)
+        raise NoSpaceError("full")
+
+    fleet.trainer.driver.peers.ranges.fill = fail
+    monkeypatch.setattr(range_transfer, "SLOW_S", -1)
+    await ranges.gather(part := BlockPart(fleet.names[1], 0, [(0, 10)]), order[:1])
+    assert not ranges._links[order[0]].skipped_until_s
+    await ranges.gather(part, order)
+    assert (part.read(0, 10), len(asked)) == (DATA[1][:10], 1)
 
 
 async def test_a_range_costs_only_its_own_bytes(fleet):

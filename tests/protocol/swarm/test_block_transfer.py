@@ -4,7 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.protocol.swarm.block_transfer import BLOCKS_PER_PEER, SERVED_PER_PEER, SILENCE_S, BlockTransfer
+from patchswarm.protocol.swarm.block_transfer import (
+    BLOCKS_PER_PEER,
+    LONGEST_S,
+    SERVED_PER_PEER,
+    SILENCE_S,
+    SLOW_S,
+    BlockTransfer,
+)
 from patchswarm.protocol.swarm.effects import Send, ServeBlock
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import Head, NodeRecord
@@ -128,3 +135,26 @@ def test_requests_queued_behind_a_slow_block_do_not_time_out(world):
         assert not world.requests()
     world.blocks.tick(2.9 * SILENCE_S)
     assert {peer for peer, _, _ in world.requests()} == {HOLDS}, "the other one is silent"
+
+
+def test_a_trickle_does_not_keep_a_request_open(world):
+    world.blocks.want(MANIFEST, [0], 0.0)
+    for at_s in range(0, int(LONGEST_S) + 1, 30):
+        world.blocks.note_progress(HOLDS_TOO, at_s)
+        world.blocks.tick(at_s)
+    assert [peer for peer, _, _ in world.requests()] == [HOLDS_TOO, HOLDS]
+
+
+def test_a_slow_holder_is_overtaken_and_then_asked_only_when_no_other_is_left(world):
+    world.blocks.site = "far from both"
+    world.blocks.want(MANIFEST, [0], 0.0)
+    world.blocks.tick(SLOW_S)
+    (slow, _, _), (quick, request, block) = world.requests()
+    assert ({slow, quick}, block) == ({HOLDS, HOLDS_TOO}, 0)
+    world.blocks.arrived(quick, request, SLOW_S + 1, good=True)
+    world.blocks.unwant(MANIFEST)
+    world.blocks.want(MANIFEST, [1, 2], SLOW_S + 1)
+    asked = world.requests()
+    assert [peer for peer, _, _ in asked] == [quick, quick]
+    world.blocks.handle_message(world.peers[quick], BlockReject(asked[0][1], Reason.MISSING), SLOW_S + 2)
+    assert [peer for peer, _, _ in world.requests()] == [slow]
