@@ -421,6 +421,8 @@ class Node:
                         self.replicas[stream].chunk_stored()
             case IndexHere():
                 for replica in self.replicas.values():
+                    if self.publisher.owns(replica.stream) and self._restored.exists():
+                        self._trainer.resume_role(replica.stream)  # a rollback's manifest alone does not tell the role
                     replica.metadata_arrived()
             case Dropped():
                 self._remove_soon(effect)

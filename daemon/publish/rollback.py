@@ -22,6 +22,7 @@ from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.codec.chunk import ChunkBuilder, EncodedChunk, Span, apply_chunk
 from ...protocol.dtypes import BITS
 from ...protocol.scheduler.relay_assignment import assign_relays, newcomers
+from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, Placed, match_regions
@@ -93,6 +94,7 @@ class _Side:
 
     def __init__(self, reading: Reading) -> None:
         self.reading = reading
+        reading.later_bytes = reading.layout.size
         self.blocks: Mapping[int, memoryview] = {}
 
     async def load(self, numbers: set[int], copies: Sequence[Copy]) -> None:
@@ -134,12 +136,13 @@ class RollbackStep:
         """Make the version. Raises NotRetainedError if either version cannot be read, and StorageError."""
         began_s, reader, stream = time.monotonic(), self._reader, self._reserved.stream
         parent = await reader.patches.patch_to(self._context.driver.swarm.gossip.head_digest(stream) or b"")
-        if parent.epoch != self._reserved.open_stream():
-            raise NotRetainedError("the latest version was signed by an earlier publisher key")
+        epoch, hosted = self._reserved.open_stream(), hosted_versions(self._context.driver.swarm.presence, stream)
+        if parent.epoch != epoch and parent.target not in hosted:
+            raise NotRetainedError("the latest version is of an earlier epoch, and no host has it")
         try:
             async with reader.reading(parent.target) as old, reader.reading(self._target) as new:
                 original = await reader.patches.patch_to(self._target)
-                opening = await self._opening(parent, new.layout)
+                opening = await self._opening(parent, epoch, new.layout)
                 sums = await asyncio.to_thread(read_sums, self._context.store, original)
                 await self._encode(opening, _Side(old), _Side(new))
             patch = await finish(self._commit(opening, original, new.digests, sums, label))
@@ -162,16 +165,14 @@ class RollbackStep:
             seconds={"total": time.monotonic() - began_s},
         )
 
-    async def _opening(self, parent: Transition, layout: Layout) -> Opening:
+    async def _opening(self, parent: Transition, epoch: int, layout: Layout) -> Opening:
         driver, stream, blob = self._context.driver, parent.stream, parent.parts[0].layout
         if blob.root != layout.root():
             blob = await finish(asyncio.to_thread(self._keep_blob, layout.encode()))
         nodes = driver.swarm.presence.assignable(stream)
         roster = assign_relays(nodes, driver.node, None, newcomers(nodes, stream, driver.node))
         part, version = OpeningPart(driver.node, secrets.token_bytes(32), 0, blob), self._reserved.version
-        return Opening(
-            stream, parent.epoch, version, parent.target, secrets.token_bytes(16), layout.size, (part,), roster
-        )
+        return Opening(stream, epoch, version, parent.target, secrets.token_bytes(16), layout.size, (part,), roster)
 
     async def _encode(self, opening: Opening, old: _Side, new: _Side) -> None:
         context, sealer, blocks = self._context, ChunkSealer(opening, 0), self._reader.window_blocks
@@ -219,7 +220,7 @@ class RollbackStep:
         version, roots = (opening.stream, opening.epoch, opening.version), (ManifestPart(own.layout.root, table.root),)
         manifest = Manifest(*version, opening.source, opening.attempt, label, opening.size, roots)
         ends = opening.source, announcer.digest(manifest)
-        patch = Transition(*version, Route.STEP, *ends, opening.attempt, parts, original.checksums, original.leaf_sum)
+        patch = Transition(*version, Route.STEP, *ends, opening.attempt, parts, leaf_sum=original.leaf_sum)
         persist = partial(context.commit_without_slot, patch.stream, Mark(patch.epoch, patch.version, patch.target))
         await announcer.commit(manifest, [patch], persist, opening=opening)
         self._is_committed = True

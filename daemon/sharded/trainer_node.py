@@ -11,7 +11,7 @@ from typing import Final
 
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
-from ...protocol.sharding.bootstrap_chain import needed_chain
+from ...protocol.sharding.bootstrap_chain import is_sharded, needed_chain
 from ...protocol.sharding.records import Grant
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition
@@ -77,8 +77,8 @@ class TrainerNode:
 
     def resume_seeding(self, replica: Replica) -> None:
         """Keep the head of a sharded stream from downloading a copy after a restore, which has lost its role."""
-        stream, latest = replica.stream, self._gossip.head(replica.stream)
-        if stream not in self._baselines and latest and latest.parts[1:] and not replica.slots.slots():
+        stream = replica.stream
+        if stream not in self._baselines and is_sharded(self._gossip, stream) and not replica.slots.slots():
             self._baseline(stream)
             self._driver.set_seeding(stream, seeding=not self._keeps_replica(stream))
 
@@ -86,9 +86,9 @@ class TrainerNode:
         """On a head that was just restored, download no copy of a stream whose latest version is sharded."""
         latest = self._gossip.head(stream)
         if latest is not None and not self._keeps_replica(stream) and self._driver.swarm.follows(stream):
-            if is_sharded := len(latest.parts) > 1:
+            if seeding := is_sharded(self._gossip, stream):
                 self._baseline(stream)  # so that the role ends as on any trainer node
-            self._driver.set_seeding(stream, seeding=is_sharded)
+            self._driver.set_seeding(stream, seeding=seeding)
 
     async def run(self) -> None:
         """Free the storage that new versions and deleted streams leave unused, until cancelled."""

@@ -32,3 +32,17 @@ def needed_chain(gossip: Gossip, presence: Presence, stream: str) -> tuple[Trans
     chain = bootstrap_chain(gossip.routes(stream), gossip.head_digest(stream) or b"")
     hosted = hosted_versions(presence, stream)
     return chain[max((number for number, patch in enumerate(chain, 1) if patch.target in hosted), default=0) :]
+
+
+def is_sharded(gossip: Gossip, stream: str) -> bool:
+    """Return whether the latest version was made from shares, or by rollbacks without a copy after such a version.
+
+    Such a rollback has one part. Unlike an ordinary step, it has no `checksums`.
+    """
+    steps = {
+        each.target: each.source for each in gossip.routes(stream) if each.kind is Route.STEP and not each.checksums
+    }
+    name = gossip.head_digest(stream) or b""
+    while (version := gossip.manifests.get(name)) and not version.parts[1:]:
+        name = steps.pop(name, b"")
+    return version is not None

@@ -2,8 +2,11 @@
 
 import numpy as np
 from daemon.single import member_of
-from support.streams import read_tree, safetensors_bytes, write_tree
+from support.homes import STREAM, Cluster
+from support.streams import model, read_tree, safetensors_bytes, write_tree
 
+from patchswarm.daemon.pki import rotation
+from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.publish.rollback import RollbackStep
 
 
@@ -27,3 +30,26 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
             result = await RollbackStep(head.node._context, reserved, reader, first.slot.manifest, ()).publish("back")
         assert result.patch_bytes < 30_000
         assert read_tree((await host.committed("s", 3)).path) == wanted
+
+
+async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root, monkeypatch):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    async with Cluster(root) as cluster:
+        await cluster.join("trainer")
+        host = await cluster.join("host")
+        for step in range(2):
+            await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
+        home, own = cluster.head.home, cluster.head.identity
+        await cluster.stop("head")
+        epoch = rotation.rotate(home, own, own.ca_key)[STREAM]
+        await cluster.start("head")
+        await cluster.until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
+        file = await cluster.backup()
+        result = await cluster.head.node.service.history.rollback(STREAM, 1, "")
+        assert result.epoch == epoch
+        assert await cluster.served("host", result.version) == model(1, 0)
+        assert host.driver.view.transition_to(STREAM, bytes.fromhex(result.manifest)).source
+        await cluster.restore(file)
+        await cluster.until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
+        await cluster.until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
+        assert not cluster.head.node.replicas[STREAM].slots.slots()
