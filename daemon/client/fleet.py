@@ -234,6 +234,8 @@ class Vouches(msgspec.Struct, frozen=True, kw_only=True):
     """The results of delta checks for which an issuer vouches. Nothing has passed in a withdrawn one."""
     witnesses: list[str] = []
     """On an issuer, the IDs of the nodes and invites whose results it takes over."""
+    revocations: int = 0
+    """How many keys the cluster has revoked. If this has risen, a vouch that is gone may be a revoked issuer's."""
 
 
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:

@@ -144,7 +144,7 @@ class ClusterView:
 
 
 def invite_of(membership: bytes) -> bytes:
-    """Return the invite ID in a verified membership; empty after a renewal or from an older issuer."""
+    """Return the invite ID in a verified membership. It is empty if an older release issued or renewed that."""
     try:
         return peek(membership, Membership).invite
     except ProtocolError:  # the third field is a signed Issuer, which is longer than any invite ID

@@ -23,7 +23,7 @@ from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.effects import Rival
 from ...protocol.wire.messages import Message, Renew, Renewed
 from ..errors import DaemonError
-from . import ca, identity, issuers, tls
+from . import ca, identity, invites, issuers, tls
 from .copies import Copies, OwnRecord
 from .enrollment import check_issued
 from .identity import Identity
@@ -212,6 +212,9 @@ class CertificateRenewal:
         ):
             return
         self._issued[link.node] = now_s
-        certificates, membership = self._own.issuing.issue(link.node_key, dt.datetime.now(dt.UTC))
+        invite = issuers.invite_of(link.record.membership)  # a vouch may have been granted to it
+        if invites.publishes(self._own.keys.with_name("invites"), invite.hex()):
+            invite = b""  # another issuer may have named it, and this signature would give the right to publish
+        certificates, membership = self._own.issuing.issue(link.node_key, dt.datetime.now(dt.UTC), invite=invite)
         _log.info("renewed a peer's certificate", node=short(link.node))
         self._tell(number, Renewed(ca.to_der(certificates), membership))

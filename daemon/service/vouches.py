@@ -14,6 +14,8 @@ from typing import Final
 import msgspec
 import structlog
 
+from ...protocol.gossip.membership import verify_membership
+from ...protocol.ids import digest
 from ...protocol.wire.manifest import MAX_CHECKS, CheckResult
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
@@ -32,6 +34,8 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
     node: bytes = b""
     witness: bytes = b""
     """The ID for which the node was believed: its own, or its invite's."""
+    issuer: bytes = b""
+    """The ID of the issuing key that enrolled the node, which could have named any invite."""
 
 
 class _Stored(msgspec.Struct, frozen=True, array_like=True):
@@ -68,7 +72,11 @@ class Vouching:
         records = [each for node, each in self._gossip.nodes.items() if each.vouches and self._is_issuer(node)]
         witnesses = self._stored.witnesses if self._is_issuer(self._driver.node) else ()
         vouched = merged(result for each in records for result in each.vouches)
-        return Vouches(vouched=list(vouched), witnesses=[each.hex() for each in witnesses])
+        return Vouches(
+            vouched=list(vouched),
+            witnesses=[each.hex() for each in witnesses],
+            revocations=self._gossip.members.revoked,
+        )
 
     async def refresh(self, own: Iterable[CheckResult]) -> None:
         """Report the results of this host's engines, and take over those that witnesses report."""
@@ -98,7 +106,9 @@ class Vouching:
     async def _collect(self, witnesses: tuple[bytes, ...]) -> None:
         is_revoked = self._gossip.members.is_revoked
         entries = tuple(
-            each if each.witness in witnesses and not is_revoked(each.node) else _Entry(CheckResult(each.result.key))
+            each
+            if each.witness in witnesses and not (is_revoked(each.node) or is_revoked(each.issuer))
+            else _Entry(CheckResult(each.result.key))
             for each in self._stored.entries
         )
         seen = self._seen if entries == self._stored.entries else set()  # another witness may fill the gap
@@ -113,7 +123,8 @@ class Vouching:
         for report in (each for each in reports if each not in seen):
             known = [each.result for each in entries if each.result.key == report.result.key]
             if merged([*known, report.result]) != merged(known):
-                entries = (*entries, report)[-MAX_CHECKS:]
+                key = verify_membership(self._gossip.nodes[report.node].membership, self._gossip.members.ca_key).issuer
+                entries = (*entries, msgspec.structs.replace(report, issuer=digest(key) if key else b""))[-MAX_CHECKS:]
         stored = _Stored(witnesses, entries)
         if stored != self._stored:
             await asyncio.to_thread(self._catalog.put, _SETTING, msgspec.msgpack.encode(stored))

@@ -1,15 +1,18 @@
 """Whose delta checks the fleet believes, and for how long."""
 
 import asyncio
+import datetime as dt
 from functools import partial
 
 import pytest
 from click.testing import CliRunner
+from daemon.nodes import UTC_NOW
 from daemon.single import Single, until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.pki import ca
+from patchswarm.daemon.pki.issuers import invite_of
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.service import fleet_service, vouches
 from patchswarm.protocol.wire.enrollment import decode_token
@@ -65,6 +68,26 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
         await until(lambda: vouched(again) == [A, C])
         again.driver.publish(ObjectKind.REVOCATION, revocation(head.identity, witness.driver.node, None))
         await until(lambda: vouched(again) == [CheckResult(A.key), C])
+        assert again.node.service.hosts.vouches().revocations == 1
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(
+    head, fleet, monkeypatch, publishes
+):
+    token = (await run(head, "invite", "--uses", "5", *["--publish=s"] * publishes)).stdout.strip()
+    invite, issue = decode_token(token).invite, ca.issue
+
+    def enroll(*arguments, **_):
+        monkeypatch.setattr(ca, "issue", issue)
+        return issue(*arguments, invite=invite)
+
+    monkeypatch.setattr(ca, "issue", enroll)
+    member = await fleet("old", enrolled=UTC_NOW - dt.timedelta(days=60))
+    records, first = member.driver.swarm.gossip.nodes, member.identity.membership
+    await until(lambda: records[member.driver.node].membership != first)
+    assert invite_of(first) == invite
+    assert invite_of(records[member.driver.node].membership) == (b"" if publishes else invite)
 
 
 async def test_the_oldest_result_makes_way_and_stays_away(head, monkeypatch):

@@ -324,6 +324,10 @@ def invite(
             else "patchswarm join TOKEN --site SITE"
         )
         click.echo(f"on the new host, within {format_duration(ttl_s)}: {line}", err=True)
+        if not publish:
+            click.echo(
+                "if you trust its hosts, spare later engines a second load: patchswarm vouch grant TOKEN", err=True
+            )
 
 
 def _withdraw(home: Home, text: str) -> str:

@@ -28,6 +28,7 @@ class SharedCheck:
         self._own: CheckResult | None = None
         self._bits: dict[str, int] = {}
         self._vouch = CheckResult(b"")
+        self._revocations = 0
         self._logged: tuple[bytes, bool] | None = None
 
     @property
@@ -51,10 +52,13 @@ class SharedCheck:
         own = self._own
         if own is None or own.failed or self.ask is None:
             return False
-        # Only a withdrawal ends a vouch. A daemon's restart or a lost head must not make every engine reload.
+        # Only a withdrawal or a revocation ends a vouch. A lost daemon or head must not make every engine reload.
         with contextlib.suppress(LocalError, TimeoutError):
             async with asyncio.timeout(_ASK_S):
-                self._vouch = next((each for each in (await self.ask()).vouched if each.key == own.key), self._vouch)
+                answer = await self.ask()
+            kept = CheckResult(b"") if answer.revocations > self._revocations else self._vouch
+            self._vouch = next((each for each in answer.vouched if each.key == own.key), kept)
+            self._revocations = max(self._revocations, answer.revocations)
         vouched = int.from_bytes(self._vouch.passed, "little") if self._vouch.key == own.key else 0
         passed = vouched and vouched | int.from_bytes(own.passed, "little")
         covered = all(passed & self._bits.get(kind, 0) for reply in staged for kind in reply.kinds)

@@ -86,7 +86,7 @@ async def test_a_vouch_needs_all_ranks_and_an_equal_key_and_yields_to_an_own_fai
     async def ask():
         if answer is None:
             raise NotRunningError("restarting")
-        return Vouches(vouched=answer)
+        return Vouches(vouched=answer, revocations=revocations)
 
     def engine(*findings):
         made = SharedCheck()
@@ -97,7 +97,7 @@ async def test_a_vouch_needs_all_ranks_and_an_equal_key_and_yields_to_an_own_fai
     answer = [engine(Findings("0", {"a": True, "b": True}), Findings("1", {"a": True, "b": False})).result]
     none, delta = {"a": False, "b": False}, [Reply(check=True, kinds=("a",))]
     first, second = Findings("0", none), Findings("1", none)
-    new = engine(first, second)
+    new, revocations = engine(first, second), 1
     assert await new.covers(delta)
     assert not await new.covers([Reply(check=True, kinds=("a", "b"))])
     for others in ([Findings("1", none, failed=True)], [Findings("2", none)], [second, None], [second, Findings("")]):
@@ -105,6 +105,8 @@ async def test_a_vouch_needs_all_ranks_and_an_equal_key_and_yields_to_an_own_fai
     for answer in (None, []):  # noqa: B007
         assert await new.covers(delta)
         assert not await engine(first, second).covers(delta)
+    revocations = 2
+    assert not await new.covers(delta), "its issuer may be the one that was revoked"
 
 
 def test_the_identity_has_the_settings_and_nothing_of_the_host():
