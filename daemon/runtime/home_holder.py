@@ -79,15 +79,16 @@ def refuse_if_elsewhere(root: Path) -> Holder | None:
 @contextlib.contextmanager
 def holding(root: Path) -> Iterator[None]:
     """Name this machine as the holder of a home whose lock this process has. Raises ElsewhereError."""
+    dead = None
     with contextlib.suppress(OSError):  # a daemon must start on a full disk, and `_keep` tries again
         for _ in range(3):
-            if refuse_if_elsewhere(root):
+            if dead := refuse_if_elsewhere(root):
                 (root / NAME).unlink(missing_ok=True)
             with contextlib.suppress(FileExistsError):  # another machine was faster
                 _create(root / NAME)
                 break
     ended = threading.Event()
-    thread = threading.Thread(target=_keep, args=(root, ended), name="home-holder", daemon=True)
+    thread = threading.Thread(target=_keep, args=(root, ended, dead), name="home-holder", daemon=True)
     thread.start()
     try:
         yield
@@ -109,8 +110,12 @@ def _create(path: Path) -> None:
         raise
 
 
-def _keep(root: Path, ended: threading.Event) -> None:
+def _keep(root: Path, ended: threading.Event, dead: Holder | None) -> None:
     while not ended.wait(_TOUCH_S):
+        if dead and not dead.is_here and read(root) == dead:  # a full copy-on-write disk cannot even delete
+            with contextlib.suppress(OSError):
+                (root / NAME).unlink()
+            continue
         if machine := other_machine(root):
             # This process stalled and was taken for dead. An orderly stop would write to what is now the other's.
             with contextlib.suppress(OSError):

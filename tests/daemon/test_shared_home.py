@@ -16,7 +16,7 @@ from patchswarm.daemon.runtime import home_holder
 from patchswarm.daemon.serve import daemon
 
 from .nodes import make_head
-from .single import short_path
+from .single import short_path, until
 
 HOLDER = """
 import fcntl, os, sys, types
@@ -77,6 +77,25 @@ def test_a_home_is_taken_over_after_a_crash(home, how, monkeypatch):
     monkeypatch.setattr(home_holder, "_DEAD_S", float("inf") if how == "container" else 0.1)
     with home.lock():
         assert home_holder.read(home.root).is_here
+
+
+@pytest.mark.parametrize("left", ["last-boot gpu-17\n", ""])
+async def test_a_home_survives_a_power_cut_even_if_nothing_can_be_deleted_at_first(home, left, monkeypatch):
+    (home.root / home_holder.NAME).write_text(left)
+    failures, exits, unlink = [OSError("full")] * 3, [], type(home.root).unlink
+
+    def delete(path, **options):
+        if failures:
+            raise failures.pop()
+        unlink(path, **options)
+
+    monkeypatch.setattr(type(home.root), "unlink", delete)
+    monkeypatch.setattr(home_holder.os, "_exit", exits.append)
+    monkeypatch.setattr(home_holder, "_DEAD_S", 0.0)
+    monkeypatch.setattr(home_holder, "_TOUCH_S", 0.01)
+    with home.lock():
+        await until(lambda: exits or getattr(home_holder.read(home.root), "is_here", False))
+    assert not exits
 
 
 def test_a_holder_that_was_taken_for_dead_ends(home):
