@@ -312,12 +312,12 @@ def test_ordinary_and_sharded_publishes_alternate(cluster, four):
     second = cluster.reference
     cluster.until(lambda: all(stored_bytes(node, "mixed") < 0.3 * first.full_bytes for node in cluster.trainers))
     assert is_small(cluster.step(four))
-    cluster.check(head.rollback("mixed", 2), reference=second)
+    cluster.check(rollback := head.rollback("mixed", 2), reference=second)
+    assert is_small(rollback)
     ordinary = head.publish(base, stream="mixed")
-    assert is_small(ordinary)
     cluster.check(ordinary, reference=base)
     cluster.until(lambda: head.status("mixed").state == "current")
-    cluster.step(four)
+    assert is_small(cluster.step(four))
     assert is_small(cluster.step(four))
     assert not [problem for problem in head.node().problems if "mixed" in problem]
 

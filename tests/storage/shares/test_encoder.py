@@ -90,7 +90,8 @@ def test_the_sums_of_a_whole_batch_are_computed_only_once_after_they_are_lost(tm
     share.encode(first, b"", b"one")
     if loss == "damage":
         path = tmp_path / "state/pending"
-        path.write_bytes(path.read_bytes()[:-4] + bytes(4))
+        sums = Baseline(tmp_path / "state", tmp_path / "data").pending.sums
+        path.write_bytes(path.read_bytes().replace(sums, sums[:-4] + bytes(4)))
     share.keeps_sums, calls, sums_at = True, [], PlacedBatch.sums_at
     monkeypatch.setattr(PlacedBatch, "sums_at", lambda *arguments: calls.append(1) or sums_at(*arguments))
 
