@@ -331,7 +331,8 @@ class ShareRecovery:
         def differing(patch: Transition) -> NDArray[np.bool_]:
             regions = np.array(match_regions(read_layout(store, patch), layout))
             signed = np.frombuffer(read_sums(store, patch), "<u8")
-            return np.logical_and(sizes, (regions < 0) | (signed[regions] != sums) if len(signed) else True)
+            differs = (regions < 0) | (signed[regions] != sums) if len(signed) else True
+            return np.asarray(differs & (sizes > 0), np.bool_)
 
         async def compare(version: bytes) -> NDArray[np.bool_] | None:
             with contextlib.suppress(StorageError):
