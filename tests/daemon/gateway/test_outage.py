@@ -8,11 +8,11 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
+from daemon.gateway.test_on_demand import Fleet
 from daemon.single import head_of, member_of, until
 from msgspec.structs import replace
 
 from daemon.gateway import host
-from daemon.gateway.test_on_demand import Fleet
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.slots import change_log
