@@ -140,6 +140,7 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
 
 async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restart(pair_of):
     pair = await pair_of()
+    pair.replica._may_begin = lambda _: False  # the rollback of an early build would move the damage
     await pair.read()
     pair.flip(1)
     await pair.step()
