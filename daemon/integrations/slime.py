@@ -99,7 +99,9 @@ def _publish_delta(settings: Settings, folder: Path) -> int:
 def _latest_number(settings: Settings) -> int | None:
     try:
         return number_of(settings.client().version(settings.stream).label)
-    except (UnknownStreamError, VersionNotReadyError):
+    except VersionNotReadyError:  # a trainer node knows the versions, but holds none
+        return next((number_of(each.label) for each in settings.client().versions(settings.stream)), None)
+    except UnknownStreamError:
         return None
 
 

@@ -113,7 +113,6 @@ class OwnRecord:
         self._clock_offset_s = time.time() - time.monotonic()
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
-        trainers = sorted(self.trainers.keys() - self.controllers)[: MAX_CONTROLLERS - len(self.controllers)]
         slots = [self._slots[head.stream] for head in heads if head.stream in self._slots]
         slots += [head for head, _ in self.joining.values() if head.stream not in self._heads]
         record = NodeRecord(
@@ -131,8 +130,8 @@ class OwnRecord:
             follow=_fitted(self.follow),
             seeding=self.seeding,
             routing=self.routing,
-            controllers=(*trainers, *self.controllers),
-            scopes=tuple(self.trainers[node] for node in trainers),
+            controllers=self.controllers,
+            trainers=tuple(sorted(self.trainers.items())[:MAX_CONTROLLERS]),
             on_demand=self.on_demand or any(one_band for _, one_band in self.joining.values()),
             slot_heads=tuple(slots[:_MAX_HEADS]),
             engines=self.engines,

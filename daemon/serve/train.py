@@ -7,6 +7,7 @@ import contextlib
 import fcntl
 import itertools
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -31,6 +32,7 @@ _log: Final = structlog.get_logger(__name__)
 
 HEAD_S: Final = 60.0
 """How long a job that starts waits for its head."""
+_UNUSED_S: Final = 7 * 86400.0
 _POLL_S: Final = 0.1
 _ASK_EVERY_S: Final = 1.0
 _PASSED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -46,7 +48,8 @@ class StrandedError(DaemonError):
 class Seat:
     """A task's hold on a home. A job's first task on a node owns the home and runs its daemon, and others are guests.
 
-    The owner locks `owner`, which names the job. Each guest has a shared lock on `guests`.
+    The owner locks `owner`, which names the job until all its versions have left the node. Each guest has a shared
+    lock on `guests`.
     """
 
     home: Home
@@ -77,18 +80,32 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
             fcntl.flock(each.owner, fcntl.LOCK_EX)
             each.owner.truncate(0)
             print(job, end="", file=each.owner, flush=True)
+            os.fsync(each.owner.fileno())
             return each
 
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if folder.stat().st_uid != os.geteuid() or folder.lstat().st_uid not in (0, os.geteuid()):
                 raise HomeError(f"{folder}: belongs to another user; choose another --dir")
-            with (folder / f"{name}.lock").open("a") as choosing:
+            with (folder / "train.lock").open("a") as choosing:
                 fcntl.flock(choosing, fcntl.LOCK_EX)
                 chosen = choose()
+                _delete_unused(folder)
         except OSError as error:
             raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
         yield chosen
+
+
+def _delete_unused(folder: Path) -> None:
+    """Delete the homes on which no version depends, and which no job has taken for a long time."""
+    for owner in folder.glob("train-*.owner"):
+        home, found = Home.at(owner.with_suffix("")), owner.stat()
+        if not found.st_size and time.time() > found.st_mtime + _UNUSED_S and home.root.exists():
+            with contextlib.suppress(DaemonError, OSError), home.lock():
+                _log.info("deleting an unused home", home=str(home.root))
+                home.root.rename(owner.with_suffix(".deleted"))  # so that a kill leaves no half of a home
+    for path in folder.glob("train-*.deleted"):
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _lock(file: IO[str], kind: int) -> bool:
@@ -135,6 +152,8 @@ class Training:
                 if not code:
                     raise StrandedError(f"{problem}; its chunks stay in {self._seat.home.root}", remedy=remedy)
                 _log.error(problem, home=str(self._seat.home.root), remedy=remedy)
+            elif self._child is not None and not self._stopped_by:
+                self._seat.owner.truncate(0)
             daemon.cancel()
         return code
 

@@ -31,10 +31,9 @@ def controllers(gossip: Gossip) -> dict[bytes, Controller]:
     granters: dict[bytes, list[str]] = {}
     published: dict[bytes, list[str]] = {}
     for issuer in sorted(issuers):
-        listed, scopes = nodes[issuer].controllers, nodes[issuer].scopes
-        for node, stream in zip(listed, scopes, strict=False):
+        for node, stream in nodes[issuer].trainers:
             published.setdefault(node, []).append(stream)
-        for node in listed[len(scopes) :]:
+        for node in nodes[issuer].controllers:
             granters.setdefault(node, []).append(issuer.hex())
     for stream, record in gossip.streams.items():
         patches = (each for each in gossip.routes(stream) if each.epoch == record.epoch)

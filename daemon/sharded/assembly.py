@@ -18,8 +18,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import Final, TypeVar
 
+import structlog
 from msgspec.structs import replace
 
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
@@ -58,7 +59,10 @@ from ..publish.publisher import Reservation
 from ..publish.version_encoder import FIRST_PATCH_SHARE
 from ..replica.upkeep.maintenance import going_on
 from ..runtime.threads import finish
+from .hand_off import reachable_version
 from .step_copies import keep_step
+
+_log: Final = structlog.get_logger(__name__)
 
 _T = TypeVar("_T")
 
@@ -89,12 +93,14 @@ class Assembly:
         self._nodes = tuple(nodes)
         self._check_nodes()
         stream = reserved.stream
-        epoch, latest = reserved.open_stream(), self._gossip.head(stream)
+        epoch, source = reserved.open_stream(), reachable_version(self._driver.swarm, stream)
         self._latest = self._gossip.head_digest(stream) or b""
-        parent = b"", b""
+        parent, start = (b"", b""), self._gossip.manifests.get(source)
         # The last version of an earlier epoch may have been lost with its head.
-        if latest and (latest.epoch == epoch or self._latest in hosted_versions(self._driver.swarm.presence, stream)):
-            parent = self._latest, latest.attempt
+        if start and (start.epoch == epoch or source in hosted_versions(self._driver.swarm.presence, stream)):
+            parent = source, start.attempt
+            if source != self._latest:
+                _log.warning("skipping versions that left with a trainer node", stream=stream, after=start.version)
         known = self._driver.view.transition_to(stream, parent[0])
         is_step = known is not None and known.kind is Route.STEP and layout.size > 0
         self._patch_share = max(size_of(known) / layout.size, 1e-5) if known and is_step else FIRST_PATCH_SHARE
@@ -128,7 +134,8 @@ class Assembly:
         grant = self.grant
         chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
         here = {patch.attempt for patch in self._driver.view.complete(grant.stream)}
-        needed = needed_chain(self._gossip, self._driver.swarm.presence, grant.stream)
+        unhosted = {patch.attempt for patch in needed_chain(self._gossip, self._driver.swarm.presence, grant.stream)}
+        needed = (patch for patch in chain if patch.attempt in unhosted)
         makers = {part.node for patch in needed if patch.attempt not in here for part in patch.parts if part.count}
         if not chain or not makers.issubset(self._nodes):
             return True
@@ -158,7 +165,7 @@ class Assembly:
         if not self._committed:
             await self._give_up()
 
-    async def commit(self, parts: Sequence[SignedPart]) -> Assembled:
+    async def commit(self, parts: Sequence[SignedPart], job: int = 0) -> Assembled:
         """Verify the parts, which are in the order of the grant's nodes, then commit and announce the version.
 
         Raises RefusedError for a part that was not authorised, and ProtocolError for parts that do not fit together.
@@ -170,7 +177,7 @@ class Assembly:
                 f"{len(self._nodes)} nodes were authorised, but {len(parts)} supplied a part", remedy="publish again"
             )
         reports = await self._joining(lambda: list(map(self._report, self._nodes, parts)))
-        return await finish(self._commit(reports))
+        return await finish(self._commit(reports, job))
 
     async def _joining(self, work: Callable[[], _T]) -> _T:
         def timed() -> _T:
@@ -231,12 +238,12 @@ class Assembly:
             nodes[head] = replace(nodes[head], site=trainer.site)
         return assign_relays(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
 
-    async def _commit(self, reports: Sequence[PartReport]) -> Assembled:
+    async def _commit(self, reports: Sequence[PartReport], job: int) -> Assembled:
         streamed = reports[0].streamed
         if self._streamed is not None and not streamed:
             await self._give_up()
         try:
-            manifest, patches = await self._joining(partial(self._describe, reports))
+            manifest, patches = await self._joining(partial(self._describe, reports, job))
             persist, patch = partial(self._persist, patches[0].target), patches[0]
             parts = [OpeningPart(part.node, part.key, part.first, part.layout) for part in patch.parts]
             opening = self._opening(patch.source, patch.attempt, parts, sum(part.count for part in patch.parts))
@@ -261,7 +268,7 @@ class Assembly:
             if not part.index.startswith(new.entries, (new.first - part.first) * INDEX_ENTRY.size):
                 raise MessageError(f"node {short(self._nodes[number])} reported other chunks than it had named")
 
-    def _describe(self, reports: Sequence[PartReport]) -> tuple[Manifest, list[Transition]]:
+    def _describe(self, reports: Sequence[PartReport], job: int) -> tuple[Manifest, list[Transition]]:
         """Store the version's metadata blobs, and return its manifest and patch records."""
         grant, mode, streamed = self.grant, reports[0].mode, reports[0].streamed
         kinds = grant.patches(mode, streamed=streamed)
@@ -290,7 +297,9 @@ class Assembly:
                 )
                 first += len(sizes)
             kind = Route.STEP if source else Route.FULL
-            patches.append(Transition(*version, kind, source, target, attempt, tuple(parts), leaf_sum=leaf_sum))
+            patches.append(
+                Transition(*version, kind, source, target, attempt, tuple(parts), leaf_sum=leaf_sum, job=job)
+            )
         return manifest, patches
 
     def _layout_blobs(self) -> list[BlobRef]:

@@ -1,9 +1,10 @@
-"""Decide whether a trainer node can stop without taking a version with it."""
+"""Decide whether a trainer node can stop without taking a version with it, and where to go on if it did."""
 
 from __future__ import annotations
 
+from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.core import Swarm
-from ...protocol.wire.manifest import Transition
+from ...protocol.wire.manifest import Route, Transition
 
 
 def stranded_version(swarm: Swarm, stream: str, node: bytes) -> int | None:
@@ -24,3 +25,31 @@ def stranded_version(swarm: Swarm, stream: str, node: bytes) -> int | None:
     safe = {each.target for each in later if is_elsewhere(each)}
     own = (each for each in later if any(part.node == node and part.count for part in each.parts))
     return min((each.version for each in own if each.target not in safe), default=None)
+
+
+def reachable_version(swarm: Swarm, stream: str) -> bytes:
+    """On the head, return the manifest digest of the version from which the next step should lead.
+
+    That is the latest one, unless its trainer has gone with steps that no host took. A step from the version before
+    those spares all hosts a snapshot.
+    """
+    latest, mirrored = swarm.gossip.head_digest(stream) or b"", swarm.downloader.planner.mirrored.get(stream, ())
+
+    def is_orphan(patch: Transition) -> bool:
+        return not all(swarm.presence.is_online(part.node) for part in patch.parts[1:] if part.count)
+
+    def is_lost(patch: Transition) -> bool:
+        state = swarm.downloader.inventory.patches.get(patch.attempt)
+        return is_orphan(patch) and patch.attempt not in mirrored and not (state and state.complete())
+
+    routes = swarm.gossip.routes(stream)
+    steps = {each.target: each for each in routes if each.kind is Route.STEP}
+    if latest not in steps or not is_orphan(steps[latest]):
+        return latest
+    snapshots = {each.target for each in routes if each.kind is Route.FULL and not is_lost(each)}
+    held, name, reachable = hosted_versions(swarm.presence, stream) | snapshots, latest, latest
+    while name not in held:
+        if (step := steps.pop(name, None)) is None:
+            return latest
+        name, reachable = step.source, step.source if is_lost(step) else reachable
+    return reachable

@@ -43,9 +43,20 @@ class JobOrder(msgspec.Struct, frozen=True):
         """Write the order durably. Raises HomeError."""
         write_private(path, msgspec.json.encode(self), inherit_owner=True)
 
-    def number(self, name: str, node: bytes) -> int:
-        """Return the number that a job on this node has, or would get."""
-        return (self.names.get(_key(name.encode())) if name else self.nodes.get(_key(node))) or self.last + 1
+    def number(self, name: str, node: bytes, claimed: int = 0) -> int:
+        """Return the number that a job on this node has, or would get.
+
+        A forgotten job keeps its `claimed` number, unless that is, or may yet become, another job's right to publish.
+        """
+        claimed = claimed if claimed <= self.publishing else 0
+        if not name:
+            return max(self.nodes.get(_key(node), 0), claimed) or self.last + 1
+        is_taken = claimed == self.publishing and claimed in self.names.values()
+        return self.names.get(_key(name.encode())) or (0 if is_taken else claimed) or self.last + 1
+
+    def with_signed(self, number: int) -> JobOrder:
+        """Return the order given that this job has made a version, which an order from a backup may not show."""
+        return JobOrder(max(self.last, number), max(self.publishing, number), self.names, self.nodes)
 
     def with_job(self, name: str, number: int, nodes: Iterable[bytes], *, publishes: bool) -> JobOrder:
         """Return the order after the head has heard of a job on these nodes."""

@@ -204,8 +204,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """What the engines on this node have found by themselves. Only issuers read it."""
     vouches: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_CHECKS)] = ()
     """The results on which every host may rely. It counts only in an issuer's record."""
-    scopes: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
-    """The first `controllers` are trainer nodes, which have the right only for these streams, one each."""
+    trainers: Annotated[tuple[tuple[Digest, StreamName], ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
+    """Like `controllers`, for the nodes that have the right only for the stream of their publish token."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:
@@ -341,6 +341,8 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """BLAKE3 of the XXH3-128 checksums of the target's blocks, in order, or empty. Faster to verify than digests."""
     leaf_sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The target's leaf sum, or empty. It stands in for `checksums` when no node holds whole blocks."""
+    job: Counter = 0
+    """The number of the job that made it with a publish token. A restored head learns from it who is superseded."""
 
     @property
     def order(self) -> tuple[int, int]:

@@ -4,15 +4,16 @@ import pytest
 from compat.test_rolling_upgrade import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
+from support.checkpoints import files_of
 from support.released import RELEASES, released_command
-from support.socket_ranks import Ranks, steps
+from support.socket_ranks import Ranks, lose_step, save_step, steps
 
 from patchswarm.protocol.sharding.records import Mode
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
-def test_released_hosts_follow_a_head_without_a_rank(root):
+def test_released_hosts_follow_a_head_without_a_rank(root, tmp_path):
     with Fleet(root) as fleet:
         for name, program in ({"head": CURRENT} | {f"r{each}": released_command(each) for each in RELEASES}).items():
             add(fleet, name, program).start()
@@ -22,6 +23,7 @@ def test_released_hosts_follow_a_head_without_a_rank(root):
             node = fleet.nodes[name] = Node(root, name, "far")
             node.join(token)
             node.start()
+        weights = steps()
         publishes = [
             ("ab", {}),
             ("ab", {}),
@@ -30,12 +32,19 @@ def test_released_hosts_follow_a_head_without_a_rank(root):
             ("cb", {}),
             ("cb", {}),
         ]
-        for (names, options), data in zip(publishes, steps(), strict=False):
+        for (names, options), data in zip(publishes, weights, strict=False):
             with Ranks([fleet.nodes[name].client.socket for name in names], data, **options) as ranks:
                 version = ranks.commit().version
             for host in hosts:
                 assert host.client.wait("s", version, WAIT_S), host.log.read_text()
                 with host.client.lease("s", version) as lease:
                     assert (lease.path / "weights").read_bytes() == data
+        lose_step(fleet.nodes["c"], fleet.nodes["b"], next(weights))
+        save_step(tmp_path, next(weights))
+        result = fleet.nodes["c"].client.publish(tmp_path, stream="s", allow_incomplete=True)
+        assert result.ratio > 10
         for host in hosts:
+            assert host.client.wait("s", result.version, WAIT_S), host.log.read_text()
+            with host.client.lease("s", result.version) as lease:
+                assert files_of(lease.path) == files_of(tmp_path)
             host.command("verify", "--stream", "s")

@@ -1,6 +1,9 @@
 """Drive a streamed sharded publish over the daemons' tensor sockets, one phase at a time and without torch."""
 
 import contextlib
+import json
+import os
+import signal
 
 import numpy as np
 from msgspec.structs import replace
@@ -68,3 +71,18 @@ class Ranks(contextlib.ExitStack):
 
     def commit(self, parts=None):
         return self.channels[0].call(m.Commit(parts or self.seal()), m.Done).result
+
+
+def lose_step(leader, killed, data):
+    """Commit a step and kill the second node, none of whose chunks has left. Return the version."""
+    with Ranks([leader.client.socket, killed.client.socket], data, indexes=0) as ranks:
+        parts = ranks.seal()
+        os.kill(killed.pid, signal.SIGSTOP)
+        version = ranks.commit(parts).version
+        killed.kill()
+    return version
+
+
+def save_step(folder, data):
+    header = json.dumps({"w": {"dtype": "BF16", "shape": [SIZE // 2], "data_offsets": [0, SIZE]}}).encode()
+    (folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + data)

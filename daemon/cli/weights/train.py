@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from ...config.home import Home
-from ...errors import BadInputError, InUseError, UnreachableError
+from ...errors import BadInputError, HomeError, InUseError, UnreachableError
 from .. import options
 from ..cluster import setup
 
@@ -119,15 +119,19 @@ def _join(token: str, home: Home, site: str, listen: str, advertise: tuple[str, 
 
 
 def _is_usable(home: Home) -> bool:
-    """Return False for a home that a killed job's daemon still has, or whose port another program has taken."""
+    """Return False for a home that is damaged or expired, or that another daemon has, or whose port is taken."""
+    import datetime as dt
+
     from ...config.schema import Config
+    from ...pki.identity import Identity
 
     if not home.is_initialised():
         return True
     try:
         with home.lock():
-            return not (address := Config.load(home).node.listen) or _is_free(address)
-    except InUseError:
+            is_valid = Identity.load(home).not_after > dt.datetime.now(dt.UTC) + dt.timedelta(minutes=10)
+            return is_valid and (not (address := Config.load(home).node.listen) or _is_free(address))
+    except (InUseError, HomeError):
         return False
 
 

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from ....protocol.errors import MessageError
-from ....protocol.ids import StreamName
+from ....protocol.ids import Counter, StreamName
 from ....protocol.sharding.records import Numbering
 from ...client.errors import ConnectionLostError, LocalError
 from ...pki.tls import Streams
@@ -43,6 +43,8 @@ class Enter(messages.Message, frozen=True):
 
     stream: StreamName
     job: str
+    number: Counter
+    """The number that the head gave this job before, or 0."""
 
 
 class Entered(messages.Message, frozen=True):
@@ -50,6 +52,8 @@ class Entered(messages.Message, frozen=True):
 
     latest: bytes
     layout: bytes
+    number: Counter
+    """The job's number, or 0 if it has no name."""
 
 
 class Announced(messages.Message, frozen=True):

@@ -24,6 +24,7 @@ from .head_link import Announced, Enter, Entered, HeadLink, until
 _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
 _ANSWER_S: Final = 30.0
+_REMEMBERED_JOBS: Final = 1000
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,7 @@ class RemoteHead:
         self._entered: str | None = None
         self._entering = asyncio.Lock()
         self._publishing: set[str] = set()
+        self._numbers: dict[str, int] = {}
 
     async def enter(self, stream: str, job: str) -> None:
         """Make a job known to the head, and learn the latest version. It is repeated only after the head was lost."""
@@ -90,7 +92,9 @@ class RemoteHead:
             async with self._connected(job) as (link, entered):
                 if entered.layout == digest(begin.layout):  # it can be many megabytes
                     begin = msgspec.structs.replace(begin, layout=b"")
-                yield RemoteAssembly(link, await link.call(begin, messages.Granted))
+                granted = await link.call(begin, messages.Granted)
+                self._remember("", granted.job)
+                yield RemoteAssembly(link, granted)
         finally:
             self._publishing.discard(job)
 
@@ -101,13 +105,22 @@ class RemoteHead:
             with contextlib.closing(await self._dial()) as link:
                 try:
                     async with asyncio.timeout(_ANSWER_S):
-                        entered = await link.call(Enter(self.stream, name), Entered)
+                        entered = await link.call(Enter(self.stream, name, self._numbers.get(name, 0)), Entered)
                 except TimeoutError:
                     raise UnavailableError(f"the head did not answer within {_ANSWER_S:g} s") from None
+                self._remember(name, entered.number)
                 yield link, entered
         except (UnavailableError, ConnectionLostError):
             self._entered = None  # so that a trainer with `retry_s` waits for the head when it connects again
             raise
+
+    def _remember(self, name: str, number: int) -> None:
+        """Keep a job's number for a head that a restore makes forget it. The empty name has the latest one."""
+        if name:
+            self._numbers[name] = number
+        self._numbers[""] = max(number, self._numbers.pop("", 0))
+        if len(self._numbers) > _REMEMBERED_JOBS:
+            del self._numbers[next(iter(self._numbers))]
 
     async def _dial(self) -> HeadLink:
         head, driver, why = self._right.head, self._driver, "its address is unknown"

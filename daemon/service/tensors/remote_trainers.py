@@ -27,6 +27,7 @@ from ...errors import DaemonError
 from ...pki import invites
 from ...pki.issuers import invite_key_id
 from ...pki.tls import Streams
+from ...publish.restore_guard import is_catching_up
 from ...runtime.threads import finish
 from ...sharded.hand_off import stranded_version
 from ...sharded.job_order import JobOrder
@@ -65,6 +66,7 @@ class RemoteTrainers:
         self._running: dict[str, _Publish] = {}
         self._layouts: dict[str, tuple[bytes, bytes]] = {}
         self._links: Counter[bytes] = Counter()
+        self._started_s = time.monotonic()
 
     async def run(self) -> None:
         """Let the nodes that may publish a stream also control its generation, until cancelled."""
@@ -91,11 +93,12 @@ class RemoteTrainers:
             enter = await link.receive(Enter, _ENTER_BYTES)
         stream = enter.stream
         entitled = await self._require_right(stream, [node])
-        if enter.job:
-            await self._number(enter, [node], publishes=False)
+        await until(lambda: not is_catching_up(self._driver.swarm, self._folder.parent, self._started_s), _ENTER_S)
+        number = await self._number(enter, [node], publishes=False) if enter.job else 0
         self._advertise(entitled)
         root, layout = self._layouts.get(stream, (b"", b""))
-        match request := await link.call(Entered(self._gossip.head_digest(stream) or b"", root), messages.Message):
+        entered = Entered(self._gossip.head_digest(stream) or b"", root, number)
+        match request := await link.call(entered, messages.Message):
             case messages.Describe():
                 return await self._sessions.describe(stream)
             case messages.HandOff():
@@ -130,7 +133,7 @@ class RemoteTrainers:
             await part.start(other.mode, numberings)
             own = await part.seal([0] * (1 + (other.mode is Mode.BOTH)), sessions.node_key, streamed=other.streamed)
             await self._require_right(stream, begin.nodes)
-            made = await assembly.commit([own, *request.parts])
+            made = await assembly.commit([own, *request.parts], job)
         return sessions.done(assembly, made, began, committing)
 
     # -- jobs -----------------------------------------------------------------------------------------------
@@ -167,11 +170,12 @@ class RemoteTrainers:
         """Return a job's number, once the order is durable."""
         async with self._ordering:
             before = self._order(enter.stream)
-            number = before.number(enter.job, nodes[0])
-            if (order := before.with_job(enter.job, number, nodes, publishes=publishes)) != before:
+            known = before.with_signed(max((each.job for each in self._gossip.routes(enter.stream)), default=0))
+            number = known.number(enter.job, nodes[0], enter.number)
+            if (order := known.with_job(enter.job, number, nodes, publishes=publishes)) != before:
                 await finish(asyncio.to_thread(order.save, self._path(enter.stream)))
                 self._orders[enter.stream] = order
-            if order.publishing != before.publishing:
+            if order.publishing != known.publishing:
                 _log.info("a new job publishes", stream=enter.stream, job=enter.job, nodes=len(nodes))
         return number
 

@@ -1,10 +1,14 @@
 """Nodes with a publish token publish through a head that runs no rank. The daemons are real."""
 
+import datetime as dt
 import json
+import os
 import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,13 +17,18 @@ from daemon.sharded.conftest import Cluster, tensors
 from local_fleet import Node, clean_environment
 from safetensors.numpy import save_file
 from support.checkpoints import files_of
-from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
+from support.socket_ranks import LAYOUT, SIZE, Ranks, lose_step, save_step, steps
 
 from patchswarm import Publisher
+from patchswarm.daemon.cli.weights.train import _is_usable
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.errors import InvalidRequestError, NotPublisherError, PublishBusyError, UnavailableError
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.integrations import slime
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.pki.identity import Identity, write_membership
 from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.serve.train import seat_in
 from patchswarm.daemon.trainer.errors import LayoutChangedError
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -144,7 +153,7 @@ def files_of_bytes(folder, data):
     return files_of(folder)
 
 
-def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, tmp_path):
+def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, tmp_path, monkeypatch):
     host, (node,) = fleet.nodes["host"], joined(fleet, fleet.head.invite("--publish", "plain"), "plain")
     publisher, rng = Publisher("plain", client=node.client), np.random.default_rng(0)
     state = {"w": rng.random(2_500_001).astype(np.float16), "odd": np.ones(3, np.uint8), "none": np.ones((0, 2))}
@@ -170,6 +179,12 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
     assert PatchswarmCheckpointEngine(0, is_master=True, stream="plain", socket=node.client.socket).prepare() == {
         "after": (publisher.last.epoch, 10)
     }
+
+    restarts, args = [], SimpleNamespace(patchswarm_stream="plain", patchswarm_socket=str(node.client.socket))
+    monkeypatch.setattr(slime, "_announce_restart", lambda _, version: restarts.append(version))
+    for number in (5, 6, 1):
+        slime.publish_weights(args, shutil.copytree(tmp_path, fleet.root / f"weight_v{number:06}"), [])
+    assert restarts == [13]
 
     with pytest.raises(LayoutChangedError):
         publisher.publish({"other": state["w"]})
@@ -244,10 +259,13 @@ def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
             assert task.wait(WAIT_S) == 42
         finally:
             task.kill()
+    owner = Path(home.strip()).with_suffix(".owner")
     hurried = train("--linger", "0", "true")
     assert (hurried.returncode, home.strip() in hurried.stderr.splitlines()[-1]) == (10, True)
+    assert owner.read_text() == "one", "which keeps the home from being deleted"
     host.start()
     assert train("true").returncode == 0
+    assert not owner.read_text()
     with host.client.lease("last", 1) as lease:
         assert tensors(lease.path)["w"]["data"] == np.arange(9999).tobytes()
 
@@ -256,3 +274,67 @@ def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
         refused = train("echo", "ran", PATCHSWARM_JOIN_TOKEN=text)
         assert (refused.returncode, refused.stdout) == (code, "")
         assert reason in refused.stderr.splitlines()[-1]
+
+
+def test_a_job_passes_over_an_expired_home_and_deletes_those_that_nothing_needs(fleet):
+    folder = fleet.root / "homes"
+    for name, job in [("a-0", ""), ("stranded-0", "killed"), ("recent-0", ""), ("busy-0", "")]:
+        (folder / f"train-{name}").mkdir(mode=0o700, parents=True)
+        (owner := folder / f"train-{name}.owner").write_text(job)
+        os.utime(owner, None if name == "recent-0" else (0, 0))
+    (node := Node(fleet.root, "expired", "a")).join(fleet.head.invite("--publish", "expired"))
+    home = Home.at(node.home.replace(folder / "train-a-0"))
+    assert _is_usable(home)
+    issuing, key = Identity.load(Home.at(fleet.head.home)).issuing, Identity.load(home).node_public_key
+    write_membership(home.keys, *issuing.issue(key, dt.datetime.now(dt.UTC), dt.timedelta(0)))
+    with Home.at(folder / "train-busy-0").lock(), seat_in(folder, "train-a", "job", _is_usable) as seat:
+        assert seat.home.root.name == "train-a-1"
+    assert {path.name for path in folder.glob("*/")} == {"train-stranded-0", "train-recent-0", "train-busy-0"}
+
+
+@pytest.mark.extended
+def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(own_fleet, tmp_path, monkeypatch):
+    head = own_fleet.head
+    (node,) = joined(own_fleet, head.invite("--publish", "s"), "trainer")
+
+    def publish(job):
+        monkeypatch.setenv("PATCHSWARM_JOB", job)
+        return Publisher("s", client=node.client, retry_s=WAIT_S).publish({"w": np.arange(9)})
+
+    publish("first")
+    head.command("backup", tmp_path / "backup")
+    assert [publish("second"), publish("third")] == [2, 3]
+    head.kill()
+    shutil.rmtree(head.home)
+    head.command("restore", tmp_path / "backup")
+    head.start()
+    for job in ("first", "second"):
+        with pytest.raises(NotPublisherError, match="superseded"):
+            publish(job)
+    assert [publish("third"), publish("fourth")] == [4, 5]
+    with pytest.raises(NotPublisherError, match="superseded"):
+        publish("third")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("successor", ["new", "survivor"])
+def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own_fleet, tmp_path, successor):
+    fleet, head, data = own_fleet, own_fleet.head, steps()
+    host, token = fleet.add("host", head.site), head.invite("--publish", "s")
+    survivor, killed = joined(fleet, token, "survivor", "killed")
+    with Ranks(sockets(survivor, killed), next(data)) as ranks:
+        ranks.commit()
+    assert host.client.wait("s", 1, WAIT_S)
+    assert lose_step(survivor, killed, next(data)) == 2
+    (node,) = joined(fleet, token, "new") if successor == "new" else (survivor,)
+    assert host.client.version("s").version == 1
+
+    for version in (3, 4):
+        save_step(tmp_path, next(data))
+        result = node.client.publish(tmp_path, stream="s", allow_incomplete=True)
+        assert (result.version, result.warnings) == (version, [])
+        assert result.patch_bytes < SIZE / 10
+        fleet.check(host, "s", version, files_of(tmp_path))
+    with DaemonAddress(host.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
+        received = [float(line.split()[-1]) for line in answer if line.startswith(b"patchswarm_received_bytes")]
+    assert SIZE < sum(received) < 1.3 * SIZE
