@@ -61,6 +61,7 @@ ONE_STEP = 4000
 
 
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
+@pytest.mark.extended
 async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_noticed(root, vllm, rebuild):
     async with fleet_of(root, vllm, rebuild) as fleet:
         for version in 2, 3, 5:

@@ -74,6 +74,7 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
 
 
 @pytest.mark.parametrize("change", ["side", "split"])
+@pytest.mark.extended
 async def test_a_failed_pass_leaves_the_old_files(change):
     async with fleet_of() as fleet:
         await step(fleet, change, fleet.versions[1] | {"more": weights((4, 4), fleet.random)})
@@ -114,6 +115,7 @@ async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number
 
 
 @pytest.mark.parametrize(("rebuild", "relative"), [("on_demand", True), ("on_demand", False), ("each_step", False)])
+@pytest.mark.extended
 async def test_a_configured_limit_holds_for_every_delta_of_a_reader_that_loses_ground(rebuild, relative):
     async with fleet_of(rebuild) as fleet:
         fleet.replica.rebuilds.delta_limit.max_bytes = 60_000
