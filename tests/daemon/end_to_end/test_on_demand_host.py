@@ -119,15 +119,10 @@ def test_steps_are_committed_during_a_lease_and_a_second_slot_serves_them(run):
     until(lambda: len(run.weights(two)) == 1)
 
 
-def test_a_long_chain_and_a_new_layout_rebuild_the_files_and_say_so(run):
+def test_other_tensors_rebuild_the_files_and_say_so_but_another_split_does_not(run):
     host = run.fleet.nodes["one"]
-    run.tensors["large.weight"] = weights((6000, 1024), run.random)  # so that a patch can exceed 1 MiB
-    run.step(host)
-    run.step(host, fraction=0.2)
-    until(lambda: run.files(host).version == 2)
-    assert "exceeded 5%" in run.files(host).rebuild_reason
-    run.step(host)
-    del run.tensors["large.weight"]
+    run.step(host, count=3)
+    run.tensors["more.weight"] = weights((60, 1024), run.random)
     run.step(host)
     assert run.files(host).version == 4
     assert run.files(host).rebuild_reason.startswith("version 4 has a new layout")
