@@ -16,6 +16,24 @@ def memory_limit_bytes(root: Path = Path("/")) -> int | None:
     return min(limits, default=None)
 
 
+def free_memory_bytes(root: Path = Path("/")) -> int | None:
+    """Return how much more memory the machine and the process's cgroups can give, or None if that is unknown."""
+
+    def numbers(path: Path) -> dict[str, int]:
+        return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
+
+    free = []
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        free.append(1024 * numbers(root / "proc/meminfo")["MemAvailable:"])
+    for directory, is_v1 in _groups(root, "memory"):
+        names, prefix = (("limit_in_bytes", "usage_in_bytes"), "total_") if is_v1 else (("max", "current"), "")
+        with contextlib.suppress(OSError, ValueError, KeyError):  # missing, or "max"
+            limit, used = (int((directory / f"memory.{name}").read_text()) for name in names)
+            pages = numbers(directory / "memory.stat")  # these two lists can be reclaimed, and have no tmpfs pages
+            free.append(limit - used + pages[f"{prefix}active_file"] + pages[f"{prefix}inactive_file"])
+    return min(free, default=None)
+
+
 def cpu_quota(root: Path = Path("/")) -> float | None:
     """Return the lowest CPU quota of the process's cgroup and its ancestors, in cores, or None without one."""
     quotas = []

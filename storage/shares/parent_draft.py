@@ -15,7 +15,9 @@ import numpy as np
 
 from ...protocol.sharding.block_hashes import BlockHasher, PartialHashes
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ..cgroup import free_memory_bytes
 from ..checkpoint.mapped_files import Bytes
+from ..files import Files
 from ..parallel import for_each
 from ..patch.replay import Extent, Replay
 from .baseline import Baseline
@@ -25,6 +27,9 @@ from .pieces import ExtentIndex, ShareReader, checksum, file_positions, read_bat
 
 _SPARE_BYTES: Final = 1 << 30
 """This much of the disk stays free, or a twentieth of a small one."""
+
+_SPARE_MEMORY_BYTES: Final = 8 << 30
+"""The same for the memory behind a tmpfs, whose own size says nothing about what the trainer has left."""
 
 
 class ParentPlaces:
@@ -114,6 +119,7 @@ class ParentDraft:
         self._unowned = list(baseline.committed.checksums.keys() - {batch.key for batch in batches})
         self._replaced: list[str] = []
         self._lock = threading.Lock()
+        self._memory_bytes = Files().memory_bytes() if Files().is_in_memory(baseline.scratch.parent) else 0
 
     def missing(self) -> list[PlacedBatch]:
         """Return the batches that exist in the parent, but not here."""
@@ -195,7 +201,10 @@ class ParentDraft:
 
     def _has_room(self, batch: PlacedBatch) -> bool:
         disk = shutil.disk_usage(self._baseline.scratch.parent)
-        return disk.free >= self._threads * batch.size + min(_SPARE_BYTES, disk.total // 20)
+        room = disk.free - min(_SPARE_BYTES, disk.total // 20)
+        if self._memory_bytes and (free := free_memory_bytes()) is not None:
+            room = min(room, free - min(_SPARE_MEMORY_BYTES, self._memory_bytes // 20))
+        return room >= self._threads * batch.size
 
     def _make_room(self, batch: PlacedBatch) -> None:
         """Delete what the batches so far were made from, and then the batches that have gone to other nodes."""

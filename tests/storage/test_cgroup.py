@@ -2,7 +2,7 @@
 
 import pytest
 
-from patchswarm.storage.cgroup import cpu_quota, memory_limit_bytes
+from patchswarm.storage.cgroup import cpu_quota, free_memory_bytes, memory_limit_bytes
 
 
 def write(root, membership, limits):
@@ -38,3 +38,13 @@ def test_the_lowest_limit_above_the_process_counts(tmp_path, membership, limits,
 def test_the_lowest_quota_above_the_process_counts(tmp_path, membership, limits, expected):
     write(tmp_path, membership, limits)
     assert cpu_quota(tmp_path) == expected
+
+
+@pytest.mark.parametrize(("limit", "expected"), [("1000", 130), ("9000", 2048), ("max", 2048)])
+def test_free_memory_includes_the_page_cache_but_no_tmpfs_pages(tmp_path, limit, expected):
+    group = {"max": limit, "current": "900", "stat": "file 530\nshmem 500\nactive_file 10\ninactive_file 20\n"}
+    files = {"proc/self/cgroup": "0::/job/task\n", "proc/meminfo": "MemAvailable:   2 kB\n"}
+    for name, text in (files | {f"sys/fs/cgroup/job/memory.{name}": text for name, text in group.items()}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert free_memory_bytes(tmp_path) == expected

@@ -2,11 +2,15 @@
 
 import numpy as np
 import pytest
+from support.socket_ranks import LAYOUT
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.sharding.block_hashes import BlockHasher
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.storage.files import Files
+from patchswarm.storage.shares import parent_draft
 from patchswarm.storage.shares.baseline import Baseline, State
+from patchswarm.storage.shares.batches import BatchLayout
 from patchswarm.storage.shares.pieces import ExtentIndex, checksum
 
 
@@ -46,3 +50,17 @@ def test_joined_hashes_name_the_block_with_a_wrong_or_missing_byte(fault, at):
     parts = [hasher.hash(data, [(0, start, start, end - start)]) for start, end in ((0, at), (after, len(data)))]
     assert hasher.wrong_blocks(parts, digests) == [at // BLOCK_BYTES]
     assert hasher.wrong_blocks([], digests) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("is_tmpfs", "free_bytes", "copies"), [(False, 0, 3), (True, 1 << 40, 3), (True, 0, 1)])
+def test_a_draft_takes_no_memory_that_the_trainer_needs(tmp_path, monkeypatch, is_tmpfs, free_bytes, copies):
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: is_tmpfs)
+    monkeypatch.setattr(parent_draft, "free_memory_bytes", lambda: free_bytes)
+    layout, baseline, data = BatchLayout(LAYOUT), Baseline(tmp_path / "state", tmp_path / "data"), np.ones(64, np.uint8)
+    (batch,), places = layout.place_all([[(0, 0, 64)]]), parent_draft.ParentPlaces(layout.layout, layout.layout)
+    baseline.rewind(b"")
+    baseline.store(batch.key, data)
+    draft = parent_draft.ParentDraft(baseline, None, places, [batch], 1)
+    draft.keep_weights(batch, data)
+    draft.keep(parent_draft.Window(places, [batch]), is_verified=True)
+    assert len(list(tmp_path.rglob(batch.key))) == copies
