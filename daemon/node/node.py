@@ -176,7 +176,9 @@ class Node:
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
         self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
-        relay = BlockRelay(BlockReader(self.replicas).read, self.replicas, self.driver)
+        relay = BlockRelay(
+            BlockReader(self.replicas).read, self.replicas, self.driver, config.storage.memory_limit // 4
+        )
         self.driver.peers.blocks.read, self.driver.peers.ranges.fill = relay, relay.fill
         room = Reservations(space, chunks, self._slots_of)
         self.driver.swarm.downloader.planner.room = room.ask
@@ -406,12 +408,9 @@ class Node:
         self._witness.saw(effect)
         match effect:
             case StreamKnown(stream) | HeadMoved(stream):
-                if self.publisher.owns(stream) and self._restored.exists():
-                    self._trainer.resume_role(stream)
+                asyncio.get_running_loop().call_soon(self._resume_role, stream)  # the catalog may still be loading
                 self.follow(stream)
                 self.driver.view.note_versions(stream)
-                if stream in self.replicas and self.publisher.owns(stream):  # soon: the catalog may still be loading
-                    asyncio.get_running_loop().call_soon(self._trainer.resume_seeding, self.replicas[stream])
             case RouteReady(stream, route):
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)
@@ -421,11 +420,14 @@ class Node:
                         self.replicas[stream].chunk_stored()
             case IndexHere():
                 for replica in self.replicas.values():
-                    if self.publisher.owns(replica.stream) and self._restored.exists():
-                        self._trainer.resume_role(replica.stream)  # a rollback's manifest alone does not tell the role
+                    self._resume_role(replica.stream)  # a rollback's manifest alone does not tell the role
                     replica.metadata_arrived()
             case Dropped():
                 self._remove_soon(effect)
+
+    def _resume_role(self, stream: str) -> None:
+        if stream in self.replicas and self.publisher.owns(stream):
+            self._trainer.resume_role(self.replicas[stream], is_restored=self._restored.exists())
 
     def _report(self, stream: str, what: str) -> None:
         """Put what went wrong with a stream where the operator sees it."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from typing import Final
+from weakref import WeakValueDictionary
 
 from ...protocol.ids import digest
-from ...protocol.wire.layout import Layout
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ...storage.block_table import block_table
 from ...storage.verify import DIGEST_BYTES
 from ..net.block_transfer import ReadBlock
@@ -15,15 +17,23 @@ from ..net.range_transfer import BlockPart
 from .copies import share_holders
 from .replica import Replica
 
+_KEEP_S: Final = 60.0
+"""How long a host's block is kept. New trainer nodes each need rows of the same blocks, and ask in the same order."""
+
 
 class BlockRelay:
     """Reads a block with `local`, or else from shares or a peer that holds its version. Call it on the event loop."""
 
-    def __init__(self, local: ReadBlock, replicas: Mapping[str, Replica], driver: SwarmDriver) -> None:
+    def __init__(
+        self, local: ReadBlock, replicas: Mapping[str, Replica], driver: SwarmDriver, keep_bytes: int = 0
+    ) -> None:
         self._local = local
         self._replicas = replicas
         self._driver = driver
         self._last: tuple[bytes, Layout | None, bytes | None] = b"", None, None  # the version that was relayed last
+        self._keep_bytes = keep_bytes
+        self._kept: dict[tuple[bytes, int], bytes] = {}
+        self._fetching: WeakValueDictionary[tuple[bytes, int], asyncio.Lock] = WeakValueDictionary()
 
     async def __call__(self, manifest: bytes, block: int, /, *, pin: bool = True) -> bytes | None:
         """Return a verified block, or None if neither this node nor such a peer has it."""
@@ -31,7 +41,7 @@ class BlockRelay:
         if data is None and self._driver.swarm.blocks.holders(manifest):
             version = await self._to_relay(manifest, block)
             if version is not None:
-                return (await self._driver.peers.blocks.fetch(manifest, [block], version[1], pin=pin)).get(block)
+                return await self._fetch(manifest, block, version[1], pin=pin)
         return data
 
     async def fill(self, part: BlockPart) -> None:
@@ -39,6 +49,19 @@ class BlockRelay:
         await self._driver.peers.ranges.gather(part, ())
         if len(part.missing) and (data := await self._nearby(part.manifest, part.number, pin=False)) is not None:
             part.add([(0, data)])
+
+    async def _fetch(self, manifest: bytes, block: int, digests: bytes, *, pin: bool) -> bytes | None:
+        """Download a block, once for all peers that ask for it at about the same time."""
+        key = manifest, block
+        async with self._fetching.setdefault(key, asyncio.Lock()):
+            if key in self._kept:
+                return self._kept[key]
+            if data := (await self._driver.peers.blocks.fetch(manifest, [block], digests, pin=pin)).get(block):
+                self._kept[key] = data
+                asyncio.get_running_loop().call_later(_KEEP_S, self._kept.pop, key, None)
+                if len(self._kept) * BLOCK_BYTES > self._keep_bytes:
+                    del self._kept[next(iter(self._kept))]
+            return data
 
     async def _nearby(self, manifest: bytes, block: int, *, pin: bool) -> bytes | None:
         """Read a block from a slot, or put it together from the trainer nodes' shares."""

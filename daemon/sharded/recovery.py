@@ -38,6 +38,7 @@ from ...storage.shares.batches import BatchLayout, PlacedBatch
 from ...storage.shares.encoder import SlotParent
 from ...storage.shares.parent_draft import ParentDraft, ParentPlaces, Window
 from ...storage.shares.pieces import ShareReader
+from ..errors import ConflictError
 from ..publish.context import PublishContext
 from ..replica.building.patch_reader import read_layout, read_sums
 from ..replica.version_reader import VersionReader
@@ -117,9 +118,14 @@ class ShareRecovery:
 
     async def run(self, stage: Stage, inputs: Sequence[bytes], wait_s: float | None) -> bytes | None:
         """Begin a stage unless it has begun. Return its result, or None if it needs more than `wait_s`."""
+        if self._closed.is_set():
+            raise ConflictError(
+                f"a newer publish to stream {self._grant.stream} has replaced this one",
+                remedy="run one trainer per stream",
+            )
         if stage not in self._stages:
-            if self._closed.is_set() or not all(each.done() for each in self._stages.values()):
-                raise MessageError("a stage of a share's recovery began during another, or after the publish")
+            if not all(each.done() for each in self._stages.values()):
+                raise MessageError("a stage of a share's recovery began during another")
             self._stages[stage] = asyncio.create_task(self._run(stage, inputs))
         await asyncio.wait([task := self._stages[stage]], timeout=wait_s)
         return task.result() if task.done() and not task.cancelled() else None

@@ -75,17 +75,14 @@ class TrainerNode:
         if not self._keeps_replica(stream):
             self._driver.swarm.downloader.planner.seeding.add(stream)
 
-    def resume_seeding(self, replica: Replica) -> None:
-        """Keep the head of a sharded stream from downloading a copy after a restore, which has lost its role."""
-        stream = replica.stream
-        if stream not in self._baselines and is_sharded(self._gossip, stream) and not replica.slots.slots():
-            self._baseline(stream)
-            self._driver.set_seeding(stream, seeding=not self._keeps_replica(stream))
+    def resume_role(self, replica: Replica, *, is_restored: bool) -> None:
+        """Keep the head of a sharded stream from downloading a copy, although no share records its role.
 
-    def resume_role(self, stream: str) -> None:
-        """On a head that was just restored, download no copy of a stream whose latest version is sharded."""
-        latest = self._gossip.head(stream)
-        if latest is not None and not self._keeps_replica(stream) and self._driver.swarm.follows(stream):
+        A head that `is_restored` learns of later versions from its peers, so its role may change both ways.
+        """
+        stream = replica.stream
+        is_open = is_restored or not (stream in self._baselines or replica.slots.slots())
+        if is_open and self._gossip.head(stream) is not None and not self._keeps_replica(stream):
             if seeding := is_sharded(self._gossip, stream):
                 self._baseline(stream)  # so that the role ends as on any trainer node
             self._driver.set_seeding(stream, seeding=seeding)

@@ -1,5 +1,6 @@
 """A sharded stream that a release began goes on while its trainer nodes, hosts and library are upgraded."""
 
+import shutil
 import sys
 from importlib.util import find_spec
 
@@ -10,6 +11,9 @@ from daemon.mirror.test_end_to_end import said
 from daemon.sharded.conftest import Cluster, tensors
 from support.plain_job import job
 from support.released import FOURTH, SECOND, THIRD, released_command, released_python
+
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.schema import Config
 
 pytestmark = [
     pytest.mark.extended,
@@ -60,3 +64,28 @@ def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(r
             node.stop()
         late.start()
         check(late, version, folder)
+
+
+def test_a_share_is_made_again_beside_a_released_node_and_under_a_released_library(root, tmp_path):
+    released, steps = released_command(FOURTH), checkpoints(tmp_path)
+    with Fleet(root) as fleet:
+        for name, program in {"head": CURRENT, "trainer": released, "host": released}.items():
+            add(fleet, name, program).start()
+        head, trainer, host = fleet.nodes.values()
+        batches = Config.load(Home(head.home)).storage.slot_dir / ".shares/qwen"
+        sockets = [node.home / "patchswarm.sock" for node in (head, trainer)]
+
+        def step(publish):
+            version, share = publish(folder := next(steps))
+            check(host, version, folder)
+            return share
+
+        with job((sys.executable, "-P"), sockets, "qwen") as publish:
+            step(publish)
+            shutil.rmtree(batches)
+            assert step(publish) < 0.1
+        for path in batches.iterdir():
+            with path.open("r+b") as file:
+                file.write(b"x")
+        with job(released_python(FOURTH), sockets, "qwen") as publish:
+            assert step(publish) < 0.1

@@ -7,13 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.single import member_of, until
-from support.socket_ranks import SIZE, Ranks, steps
+from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
 
+from patchswarm.daemon.client.errors import PublishBusyError
 from patchswarm.daemon.net import range_transfer
 from patchswarm.daemon.net.range_transfer import BlockPart
 from patchswarm.daemon.replica import version_reader
 from patchswarm.daemon.replica.copies import Copy, Distance
+from patchswarm.daemon.service.tensors import sharded_session
+from patchswarm.daemon.sharded.recovery import ShareRecovery
+from patchswarm.daemon.trainer.transport import messages as m
+from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.scheduler import head_relay, plans
+from patchswarm.protocol.sharding.records import Stage
 from patchswarm.protocol.wire.messages import RangePiece
 from patchswarm.storage.errors import NoSpaceError
 
@@ -153,3 +159,28 @@ async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypa
 
     async with host.node.service.history.export("s", 3) as checkout:  # backwards from the slot
         assert (checkout.files / "weights").read_bytes() == DATA[3]
+
+
+async def test_the_head_downloads_a_block_once_for_all_nodes_that_ask(fleet):
+    relay, name, before = fleet.head.driver.peers.blocks.read, fleet.names[1], received(fleet.head, "wan")
+    assert [*await asyncio.gather(relay(name, 0), relay(name, 0)), await relay(name, 0)] == [DATA[1]] * 3
+    assert received(fleet.head, "wan") - before == SIZE
+
+
+async def test_a_rank_stops_waiting_for_a_recovery_that_a_newer_publish_has_replaced(fleet, monkeypatch):
+    monkeypatch.setattr(ShareRecovery, "_from_own_share", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(sharded_session, "_PATIENCE_SHARE", 1e-6)
+    sockets = [node.config.local.socket for node in (fleet.head, fleet.trainer)]
+
+    def play():
+        with Channel(sockets[1], "s", 60) as rank:
+            with Channel(sockets[0], "s", 60) as leader:
+                granted = leader.call(m.Begin(LAYOUT, "", [leader.welcome.node, rank.welcome.node]), m.Granted)
+                rank.call(m.Join(granted, LAYOUT, [[(0, 0, SIZE)]], can_recover=True), m.Joined)
+                assert rank.call(m.Recover(Stage.OWN_SHARE), m.Recovered).output is None
+            with Ranks(sockets, DATA[1]) as ranks:
+                assert ranks.commit().version == 5
+            with pytest.raises(PublishBusyError):
+                rank.call(m.Recover(Stage.OWN_SHARE), m.Recovered)
+
+    await asyncio.to_thread(play)
