@@ -98,7 +98,7 @@ class PatchswarmCallback:
         if saves and collective.world_size() > 1 and hasattr(model, "_fsdp_wrapped_module"):
             self._publish_start_from_disk(args, state, model, "FSDP1 would gather the model on every rank")
             return control
-        try:  # by the same route as later steps: changing between gathered and sharded publishing costs a snapshot
+        try:  # by the same route as later steps: after a sharded publish, the head would download the model
             self._publish_model(
                 model,
                 processing_class,

@@ -1,4 +1,4 @@
-"""Keep a head that was restored from a backup from reusing version numbers, and from sending a needless snapshot."""
+"""Keep a head that was restored from a backup from reusing version numbers, and any head from a needless snapshot."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from ...protocol.gossip.dialer import LAST_RETRY_S
 from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog
+from ...storage.files import Files
 from ..config.home import RESTORED
 from ..errors import RefusedError
 from ..net.driver import SwarmDriver
@@ -26,6 +27,8 @@ SYNC_S: Final = 3.0
 """How long a peer must have been connected: several rounds of anti-entropy."""
 WAIT_S: Final = LAST_RETRY_S + 1
 """Every running host dials again within this time."""
+_COPIES: Final = 3
+"""A head needs room for so many models to make a step from nothing: the parent, its snapshot and the new version."""
 _POLL_S: Final = 0.1
 _BACKUP_KEY: Final = "restored backup"
 
@@ -80,12 +83,28 @@ async def wait_for_peers(swarm: Swarm, home: Path) -> None:
 
 
 async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog) -> None:
-    """Delay a publish while a restored head gets the latest version from its hosts, so that it can be a step."""
+    """Delay an ordinary publish while a head that was restored, or only seeds, gets the latest version."""
+    swarm, stream = driver.swarm, replica.stream
+    latest = swarm.gossip.head(stream)
+    if latest is None or replica.slots.find(swarm.gossip.head_digest(stream) or b"") is not None:
+        return
+    if stream not in swarm.downloader.planner.seeding:
+        if Backup.of(catalog) is not None:
+            await _download_parent(driver, replica)
+    elif await asyncio.to_thread(Files().free_bytes, replica.slots.directory.parent) >= _COPIES * latest.size:
+        driver.set_seeding(stream, seeding=False)
+        try:
+            replica.head_moved()
+            await _download_parent(driver, replica)
+        finally:
+            driver.set_seeding(stream, seeding=True)  # the role ends only if the publish succeeds
+
+
+async def _download_parent(driver: SwarmDriver, replica: Replica) -> None:
     swarm, stream = driver.swarm, replica.stream
     seen, deadline_s = (0, 0), time.monotonic() + STALL_S
     while (latest := swarm.gossip.head_digest(stream)) and replica.slots.find(latest) is None:
-        is_coming = stream not in swarm.downloader.planner.seeding and latest in hosted_versions(swarm.presence, stream)
-        if not is_coming or Backup.of(catalog) is None:
+        if not hosted_versions(swarm.presence, stream):  # nobody would gain from a step
             return
         fetched = (driver.view.fetching(stream) or seen)[:2]
         is_building = replica.building_lock.locked() or replica.schedule.rebuilding is not None

@@ -85,3 +85,21 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
         await cluster.restore(file)
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
         await cluster.until(lambda: not cluster.of_stream("host"))
+
+
+async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(root):
+    async with Cluster(root) as cluster:
+        await cluster.join("trainer")
+        host = await cluster.join("host")
+        head = cluster.head
+        for rolls_back in (False, True):
+            for step in range(2):
+                await cluster.served("host", version := (await cluster.publish_sharded(model(1, step))).version)
+            await cluster.until(lambda: not head.node.replicas[STREAM].slots.slots())
+            await cluster.until(lambda: head.driver.swarm.gossip.nodes[host.driver.node].heads)
+            if rolls_back:
+                await head.node.service.history.rollback(STREAM, version - 1, "")
+            version = (await cluster.publish(model(1, 2))).version
+            assert await cluster.served("host", version) == model(1, 2)
+            assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == version]
+            await cluster.until(lambda: head.node.service.status(STREAM).state == "current")
