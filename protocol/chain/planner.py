@@ -63,6 +63,7 @@ class FollowedStream:
     relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
     is_cramped: bool = False  # space was refused since `held` last changed, so steps are not preferred
     detour_tick: float = math.inf  # since when steps are awaited
+    window: list[PatchState] = field(default_factory=list)  # what is being fetched of a long chain
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
 
 
@@ -171,7 +172,8 @@ class ChainPlanner:
 
     def plan_soon(self, stream: str, now_s: float) -> None:
         """Plan a stream at the next `plan_due`, so that a burst of records causes only one plan."""
-        self._stale.setdefault(stream, now_s)
+        if stream not in self.following or not self.following[stream].window:  # a long download is planned each second
+            self._stale.setdefault(stream, now_s)
 
     def due_s(self) -> float:
         """Return since when a plan has been pending, or infinity."""
@@ -190,7 +192,7 @@ class ChainPlanner:
         target = self._gossip.head_digest(stream)
         if following is None or target is None or stream in self.seeding:
             return
-        following.route = self._route(following, target)
+        following.route, following.window = self._route(following, target), []
         route, prefers_copy = following.route, self.prefers_copy.get(stream)
         following.is_withheld = bool(route and not route[0].source and prefers_copy and prefers_copy(route))
         self._aim_before_gap(following)
@@ -294,6 +296,8 @@ class ChainPlanner:
         following = self.following.get(stream)
         if following is None or following.route is None or following.metadata_first or following.partial:
             return
+        if following.window:
+            return  # the next plan looks
         ready = tuple(itertools.takewhile(lambda patch: self._is_here(patch.attempt), following.route))
         if ready != following.route and following.aim not in {patch.target for patch in ready}:
             return
@@ -386,9 +390,14 @@ class ChainPlanner:
         for following in sorted(self.following.values(), key=lambda each: not each.held):  # joins come last
             if following.metadata_first:
                 continue
-            found = self._wanted_of(following)
-            if self._finds_room(following, found):
-                wanted += found if len(found) <= _AHEAD else _first_of_chain(found, following.route or ())
+            found = [state for state in following.window if state.attempt in self._patches and not state.complete()]
+            if len(found) <= _AHEAD // 2:
+                found, following.window = self._wanted_of(following), []
+                if not self._finds_room(following, found):
+                    continue
+                if len(found) > _AHEAD and len(following.route or ()) > _AHEAD:
+                    found = following.window = _first_of_chain(found, following.route or ())
+            wanted += found
         return wanted
 
     def _wanted_of(self, following: FollowedStream) -> list[PatchState]:
