@@ -48,7 +48,7 @@ from ..replica.catch_up import PATIENCE_S
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
 from ..runtime.threads import finish as to_the_end
-from .delta_sources import checked, rewritten_tensors
+from .delta_sources import checked, is_just_hashed, rewritten_tensors
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -542,12 +542,14 @@ def _write(
 
     def write() -> IO[bytes]:
         if changes is not None and _is_logged(begin, end, changes):
-            first, last = None, next(map(hold, _slots_read(begin, end, changes)), None)
+            first = last = rewritten = None
+            for slot in _slots_read(begin, end, changes):
+                last = hold(slot, () if len(changes.logs) == 1 and is_just_hashed(replica, slot) else None)
             is_leased = _slot(replica, begin.version) == begin and replica.slots.leases.is_leased(begin)
             if is_leased and signed[begin.manifest] and (rewritten := rewritten_tensors(changes)) != set():
                 with contextlib.suppress(SlotGoneError):
-                    first = hold(begin, None if last else rewritten)
-            return LoggedDelta(changes, first, last, threads).write(folder, words, check)
+                    first = hold(begin, rewritten)
+            return LoggedDelta(changes, first, last, threads, rewritten).write(folder, words, check)
         old = hold(begin)
         if end.slot is not None:
             new = hold(end.slot)

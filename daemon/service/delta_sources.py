@@ -2,12 +2,15 @@
 
 A slot was hashed when it was written, and a bit may have flipped since. That would put a wrong value into a delta, or
 make a changed element look unchanged. So whatever a delta has read is hashed afterwards, before any reader gets it.
+An undisturbed step relies on the hash of its own commit instead. The next build puts it in doubt if that was too early.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.manifest import Transition
@@ -20,7 +23,17 @@ from ...storage.verify import block_checksum, block_digest, block_digests
 from ..replica.building.fault_check import find_damage
 from ..replica.building.patch_reader import read_digests
 from ..replica.building.signed_checksums import cheapest_hash, confirms
+from ..replica.on_demand import VERIFY_BYTES_PER_S
 from ..replica.replica import Replica
+
+_FRESH_S: Final = 30.0
+
+
+def is_just_hashed(replica: Replica, slot: Slot) -> bool:
+    """Return whether a slot was hashed less than `_FRESH_S` ago, and less than another pass could take."""
+    with replica.slots.inventory.lock:
+        age_s = time.monotonic() - replica.slots.inventory.get(slot).proven_s
+    return age_s < min(_FRESH_S, slot.layout.size / VERIFY_BYTES_PER_S)
 
 
 def rewritten_tensors(changes: Changes) -> set[str] | None:
@@ -58,6 +71,8 @@ def checked(
 
 
 def _matches(replica: Replica, files: MappedFiles, patch: Transition, tensors: Collection[str] | None) -> bool:
+    if tensors is not None and not tensors:
+        return True
     cheapest = cheapest_hash(patch, block_checksum) if tensors is None else block_digest
     if cheapest is not block_digest and confirms(patch, block_digests(files, replica.threads, hash_block=cheapest)):
         return True

@@ -11,7 +11,7 @@ from ...protocol.wire.layout import Layout, Role
 from ..block_table import block_table
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import SlotDamagedError
-from ..slots.doubts import MAX_NAMED, Damage
+from ..slots.doubts import ANYWHERE, Damage
 from ..verify import DIGEST_BYTES, hash_blocks
 from .sums import sums_of, tensor_blocks
 
@@ -39,11 +39,17 @@ def damage_in_blocks(layout: Layout, bad: Sequence[int]) -> Damage:
 
 
 def locate(files: MappedFiles, bad: Sequence[int], sums: bytes, threads: int) -> Damage:
-    """Like `damage_in_blocks`, but without the tensors that match the version's signed `sums`, which may be empty."""
+    """Like `damage_in_blocks`, but without the tensors that match the version's signed `sums`, which may be empty.
+
+    The sums cannot vouch for anything if they miss a wrong block: a header is damaged, or they follow a bad patch.
+    """
     regions = _tensors_in(files.layout, bad)
-    if sums and regions and len(bad) <= MAX_NAMED:
+    if sums and regions:
         with suppress(SlotDamagedError):
             is_wrong = sums_of(files, regions, threads) != np.frombuffer(sums, "<u8")
+            blocks, owners = tensor_blocks(files.layout)
+            if not np.isin(np.intersect1d(bad, blocks), blocks[is_wrong[owners]]).all():
+                return ANYWHERE
             regions = [number for number in regions if is_wrong[number]]
     return _damage(files.layout, bad, regions)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -147,9 +147,17 @@ class LoggedDelta(_Listing):
 
     `new` is read only if `needs_slot` says so. Without `old`, the delta also lists elements that were written but ended
     up unchanged. Raises LoadInFullError if a step changed the tensors' names, dtypes or shapes, or a log is damaged.
+    If `compared` names some tensors, only those are read from `old`.
     """
 
-    def __init__(self, changes: Changes, old: MappedFiles | None, new: MappedFiles | None, threads: int = 1) -> None:
+    def __init__(
+        self,
+        changes: Changes,
+        old: MappedFiles | None,
+        new: MappedFiles | None,
+        threads: int = 1,
+        compared: Collection[str] | None = None,
+    ) -> None:
         layout = changes.source.layout
         super().__init__(layout, tensors_of(layout).derived(_Tiles), changes.logs, threads)
         self._owners: list[object] = []
@@ -157,6 +165,8 @@ class LoggedDelta(_Listing):
         if new is None and is_partial.any():
             raise ValueError("a delta of packed or complex tensors needs the later version's slot")
         self._tensors[:, merge.OLD] = self._addresses(old)
+        if old is not None and compared is not None:
+            self._tensors[:, merge.OLD] *= np.array([name in compared for name in self._tiles.names], bool)
         self._tensors[:, merge.NEW] = self._addresses(new if is_partial.any() else None) * is_partial
 
     def _addresses(self, files: MappedFiles | None) -> _Ints:

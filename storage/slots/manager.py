@@ -27,7 +27,7 @@ from ..space import SetAside, Space
 from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .disk.directories import Directory
-from .disk.journal import Journal
+from .disk.journal import Journal, Touched
 from .disk.relayout import Plan, plan, reshape
 from .disk.state import JOURNAL_NAME, STATE_NAME, Phase
 from .doubts import ANYWHERE, Damage
@@ -425,7 +425,7 @@ class StreamSlots(SlotTable):
                 return
             found = self._under
         try:
-            self._give_back(found)
+            self._give_back(found, building.left)
         except BaseException:
             self._directories.pending.append(found)  # the next `begin` tries again: it may be the only spare
             raise
@@ -454,7 +454,7 @@ class StreamSlots(SlotTable):
         finally:
             self._recovering = False
 
-    def _give_back(self, found: Directory) -> None:
+    def _give_back(self, found: Directory, left: list[Touched] | None = None) -> None:
         """End a building without a version, without keeping anyone waiting for the copying."""
         with self._lock:
             for each in self._directories.holding(found.state.manifest):
@@ -463,7 +463,7 @@ class StreamSlots(SlotTable):
             for each in good:
                 self.inventory.begin_read(each)
         try:
-            state = self._directories.bring_back(found, good)
+            state = self._directories.bring_back(found, good, left)
             with self._lock:
                 self._directories.put_back(found, state)
         finally:

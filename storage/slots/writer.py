@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -25,10 +26,11 @@ from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
 from ..memory_map import prefault
+from ..parallel import for_each
 from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_blocks, hash_ranges
-from .change_log import ChangeRecorder
+from .change_log import ChangeLog, ChangeRecorder
 from .disk.integrity import SlotTree
-from .disk.journal import Journal, Touched
+from .disk.journal import WHOLE, Journal, Touched, read_journal
 from .disk.page_cache import write_back
 from .disk.relayout import Plan, plan, reshape
 from .disk.state import JOURNAL_NAME
@@ -139,6 +141,8 @@ class SlotWriter:
         self.damage: Damage | None = None
         """Where the slot's old bytes, or the result, were not what a patch expected."""
         self.on_mismatch: Callable[[Damage], object] = lambda _damage: None
+        self.left: list[Touched] | None = None
+        """What an abort still has to copy back after `revert`. None stands for all that the journal lists."""
         self.durable = False
         """Whether the files are written back before the commit."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
@@ -346,6 +350,30 @@ class SlotWriter:
             slot = self._slots.commit_twin(self, epoch, version, manifest, label, proven=proven)
             self._end()
             return slot
+
+    def revert(self) -> None:
+        """Write back the logged old values of a partly applied patch, if there are any, before an `abort`.
+
+        Copying whole extents instead would erase damage that a reader has loaded, before any hash has found it.
+        """
+        dense: list[Touched] = []
+
+        def write_old(log: ChangeLog, number: int) -> None:
+            batch = log.batch(number)
+            if batch.old is None:
+                places = self.mapped.table.places(batch.segments).tolist()
+                dense.extend([Touched(self.layout.files[file].path, at, size) for file, at, size in places])
+            else:
+                Batch(batch.kind, batch.segments, batch.positions, None, batch.old).write(self.mapped)
+
+        with suppress(StorageError, OSError), self._alone():
+            self._broken = "it was reverted"
+            if not self.keep_old and len(logs := self.recorder.finish()) == 1:
+                for_each(partial(write_old, logs[0]), range(len(logs[0])), self._threads)
+                logs[0].check()
+                self.mapped.check()
+                journaled = read_journal(self.directory / JOURNAL_NAME, self._files)
+                self.left = dense + [each for each in journaled if each.size == WHOLE]
 
     def abort(self) -> None:
         """Give up: the directory is brought back to what it held before where a twin allows, or dropped.

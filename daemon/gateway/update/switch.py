@@ -124,7 +124,8 @@ class VersionSwitch:
                     if not stream.adapter and (plan.check or not plan.relative or (plan.reload and lease)):
                         fresh = version.version + self.prefixes.max_age
                         self._overwrite = set(self._gate.running), fresh if load.keep_cache else 0
-                    with self.prefixes.carried(stream.name, kept=load.keep_cache):
+                    # A session that began after a new doubt may have a prefix from weights that nobody can check now.
+                    with self.prefixes.carried(stream.name, kept=load.keep_cache and follower.doubts.known() <= doubts):
                         self._slots.label(version, load.path, doubts | later, by_delta=plan.method == "delta")
                 report = MoveInfo(
                     stream.name,

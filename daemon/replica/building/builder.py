@@ -142,6 +142,7 @@ class EarlyBuild:
         started, self._started = self._started, None
         if started is not None:
             _log.info("rolling back a partly applied patch", attempt=short(started.attempt))
+            started.writer.revert()
             started.writer.abort()
 
     def _begin(self, of: Opening | Transition, source: Slot | None) -> _Started:

@@ -173,7 +173,7 @@ class Exporter:
         folder = Folder(number=number, epoch=info.epoch, version=info.version, manifest=info.manifest, full=True)
         if number == 0:  # what the engines were started with: they have it, and count from it
             return folder
-        making = self._making(number)
+        making, moves = self._making(number), list[int]()
         shutil.rmtree(making, ignore_errors=True)
         try:
             as_delta = (
@@ -190,13 +190,15 @@ class Exporter:
                     encoding=self._options.encoding,
                     checksum=self._options.checksum,
                     more={"patchswarm_version": str(info.version), "patchswarm_manifest": info.manifest},
+                    moves=moves,
                 )
             )
-            if as_delta and not self._is_intact(lease):
+            is_unproven = as_delta and last is not None and not self._is_signed(sum(moves), last, folder)
+            if is_unproven and not self._is_intact(lease):
                 raise LeaseGoneError(  # noqa: TRY301
                     f"version {info.version} is damaged on this host", remedy="run 'patchswarm verify --repair'"
                 )
-            if as_delta and self._held is not None and not self._is_intact(self._held):
+            if is_unproven and self._held is not None and not self._is_intact(self._held):
                 shutil.rmtree(making)
                 as_delta = False
             if not as_delta:
@@ -205,6 +207,15 @@ class Exporter:
             shutil.rmtree(making, ignore_errors=True)
             raise
         return msgspec.structs.replace(folder, full=not as_delta)
+
+    def _is_signed(self, move: int, *ends: Folder) -> bool:
+        """Return whether the signed sums of two versions differ by `move`. That proves a delta without a hash."""
+        try:
+            signed = [self._client.sums(self._stream, end.version) for end in ends]
+        except LocalError:  # an older publisher or daemon has none
+            return False
+        before, after = (sum(int(text, 16) for text in each.sums.values()) for each in signed)
+        return (before + move - after) % 2**64 == 0
 
     def _is_intact(self, lease: Lease) -> bool:
         """Hash files that a delta has read, since a flipped bit would hide or add a change. Damage is reported."""

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from ....protocol.dtypes import BITS, Kind
 from ....protocol.safetensors import frame_header
 from ....protocol.wire.layout import Layout, Placed, Role
 from ....storage.checkpoint.reader import Source, scan
@@ -28,6 +29,7 @@ from ..tensors.arrays import Spec
 from ..tensors.shard_writer import header_of
 from .format import (
     POSITION_LIMIT,
+    Bytes,
     ChecksumName,
     DeltaError,
     Encoding,
@@ -63,11 +65,13 @@ def write_delta(
     checksum: ChecksumName,
     more: dict[str, str] | None = None,
     shard_bytes: int = SHARD_BYTES,
+    moves: list[int] | None = None,
 ) -> bool:
     """Write into the new folder `out` what turns the checkpoint in `old` into the one in `new`.
 
     False, and nothing written, when a delta cannot say it: then a full folder must be written. `more` goes into the
     index's metadata. Where a tensor is too large for the overwrite encoding's positions the version is written as XOR.
+    `moves` gets numbers that add up to how far the delta moves the tensors' element sums, modulo 2^64.
     """
     try:
         with scan(old) as before, scan(new) as after:
@@ -82,7 +86,7 @@ def write_delta(
                 files={},
             )
             out.mkdir(parents=True)
-            files = _write_shards(_changed(before, after, index), out, shard_bytes)
+            files = _write_shards(_changed(before, after, index, moves), out, shard_bytes)
             write_index(out, msgspec.structs.replace(index, files=files), more or {})
     except StorageError as error:
         raise DeltaError(str(error)) from None
@@ -121,7 +125,7 @@ def _has_twice(layout: Layout) -> bool:
     return len(set(names)) != len(names)
 
 
-def _changed(before: Source, after: Source, index: Index) -> Iterator[Packed]:
+def _changed(before: Source, after: Source, index: Index, moves: list[int] | None) -> Iterator[Packed]:
     """The packed changes of all tensors that have one, in order; a few tensors are in the works at once."""
     waiting: deque[Future[Packed | None]] = deque()
     with ThreadPoolExecutor(THREADS) as pool:
@@ -129,7 +133,7 @@ def _changed(before: Source, after: Source, index: Index) -> Iterator[Packed]:
             for placed in after.layout.placed():
                 if placed.region.role is not Role.TENSOR:
                     continue
-                waiting.append(pool.submit(_pack, before, after, placed, index))
+                waiting.append(pool.submit(_pack, before, after, placed, index, moves))
                 if len(waiting) > 2 * THREADS and (packed := waiting.popleft().result()) is not None:
                     yield packed
             while waiting:
@@ -140,14 +144,32 @@ def _changed(before: Source, after: Source, index: Index) -> Iterator[Packed]:
                 future.cancel()
 
 
-def _pack(before: Source, after: Source, placed: Placed, index: Index) -> Packed | None:
+def _pack(before: Source, after: Source, placed: Placed, index: Index, moves: list[int] | None) -> Packed | None:
     packer, hasher = Packer(index.encoding, placed.region.size), new_hasher(index.checksum)
     for offset, size in pieces(placed.region.size):
         at = placed.offset + offset
-        new = after.read(placed.file, at, size)
-        packer.add(before.read(placed.file, at, size), new, offset)
+        old, new = before.read(placed.file, at, size), after.read(placed.file, at, size)
+        packer.add(old, new, offset)
         hasher.update(new)
+        if moves is not None:
+            moves.append(_move(placed.region.kind, old, new, offset))
     return Packed(placed.region.name, packer.finish(), hasher.hexdigest()) if packer.changed else None
+
+
+def _move(kind: Kind, old: Bytes, new: Bytes, offset: int) -> int:
+    """Return the difference of two pieces' element sums. If few 8-byte words differ, only those are summed."""
+    from ....protocol.codec.hashing.element_sum import range_sums  # brings numba
+
+    end = new.size - new.size % 8
+    starts = 8 * np.flatnonzero(old[:end].view(np.uint64) != new[:end].view(np.uint64))
+    starts = np.append(starts, end) if 128 * starts.size < end else np.zeros(1, np.int64)
+    sizes, bits = np.full_like(starts, 8), np.full_like(starts, BITS[kind])
+    sizes[-1] = new.size - starts[-1]
+    before, after = (
+        int(range_sums(np.column_stack((starts + data.ctypes.data, starts + offset, sizes, bits))).sum())
+        for data in (old, new)
+    )
+    return after - before
 
 
 def _write_shards(changes: Iterator[Packed], out: Path, shard_bytes: int) -> dict[str, str]:

@@ -18,9 +18,11 @@ follow any step; the right column shows how the next start recovers:
 from __future__ import annotations
 
 import errno
+import math
 import os
 import re
 import stat
+import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,7 +36,7 @@ from ...checkpoint.mapped_files import MappedFiles
 from ...errors import HomeError, NoSpaceError, SlotStateError, StorageError
 from ...files import Files, make_folders, mode_of, remove_file, remove_tree
 from .integrity import SlotTree
-from .journal import WHOLE, read_journal
+from .journal import WHOLE, Touched, read_journal
 from .page_cache import write_back
 from .relayout import renew_inodes, restore
 from .state import (
@@ -75,6 +77,8 @@ class Directory:
     """What makes it suspect may have reached a reader, so only a verification can spare that reader a doubt."""
     cached: bool = True
     """Its pages may be in memory."""
+    proven_s: float = -math.inf
+    """The monotonic time at which it became `proven`."""
 
     @property
     def path(self) -> Path:
@@ -264,6 +268,7 @@ class Directories:
             tree = SlotTree(self._files, found.path, mapped.layout)
             self.normalize(tree, keep=(JOURNAL_NAME, BACKUP_NAME))
             tree.touch()
+            found.proven_s = time.monotonic() if state.proven else -math.inf
             state = msgspec.structs.replace(state, fingerprint=tree.fingerprint())
         root = found.state.layout if mapped.layout == found.layout else mapped.layout.root()
         if root != found.state.layout:
@@ -280,11 +285,13 @@ class Directories:
         """End a building without a version: back to what the directory held, or to the trash."""
         self.put_back(found, self.bring_back(found, self.holding(found.state.manifest)))
 
-    def bring_back(self, found: Directory, good: Sequence[Directory]) -> SlotState | None:
+    def bring_back(
+        self, found: Directory, good: Sequence[Directory], left: list[Touched] | None = None
+    ) -> SlotState | None:
         """The long part of giving back: old bytes from the undo journal, or from `good` directories that hold them.
 
         Touches nothing but the directory itself, so it needs no lock while `good` stays. Returns what the directory
-        holds then, None for nothing of use.
+        holds then, None for nothing of use. `left` replaces a spare's journal.
         """
         state = found.state
         try:
@@ -304,7 +311,7 @@ class Directories:
                 return state  # a crash just before or after it was written: it is what it says
             if found.suspect or not state.manifest:
                 return None
-            touched = read_journal(found.path / JOURNAL_NAME, self._files)
+            touched = read_journal(found.path / JOURNAL_NAME, self._files) if left is None else left
             if touched and not good:
                 return None
             if touched:
@@ -343,6 +350,8 @@ class Directories:
 
     def restate(self, found: Directory, state: SlotState) -> None:
         """Replace a directory's state in place. Raises NoSpaceError, and then it holds until the process ends."""
+        if state.proven and not found.state.proven:
+            found.proven_s = time.monotonic()
         found.state, found.suspect = state, state.boot != self.boot  # holds even where it cannot be written
         found.misread = False
         if self._is_there(found):

@@ -9,11 +9,12 @@ pytest.importorskip("torch")
 
 # ruff: noqa: F811
 from daemon.engines.sharded_model import save
-from daemon.gateway.test_doubts import STREAM, fleet_of, weights  # noqa: F401
+from daemon.gateway.test_doubts import IN_STEP_2, STREAM, fleet_of, weights  # noqa: F401
 from daemon.single import until
 
 from patchswarm.daemon.engines.worker import Worker
 from patchswarm.daemon.gateway.update.loader import Loader
+from patchswarm.storage.slots.doubts import Damage
 
 
 def flip(fleet, name):
@@ -120,6 +121,33 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monk
         await until(lambda: waiting)
         go.set()
         assert (await running).status == status
+
+
+async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_their_check(fleet_of, monkeypatch):
+    async def cache_version():
+        return (await fleet.gateway.generate("/v1/completions", cache_salt="a")).headers["X-Weight-Version-Cache"]
+
+    async def poll_and_doubt():
+        """Let a doubt and then a request arrive while the update has the engine lock, but the gate is still open."""
+        await poll()
+        if asyncio.current_task() in updating and not running:
+            fleet.replica.slots.doubts.add((0, 0), (1, 2), "wrong bytes", Damage(("experts",), ()))
+            await until(lambda: updater.gate.state.doubters)
+            running.append(asyncio.create_task(fleet.gateway.generate("/v1/completions", cache_salt="a")))
+            await until(lambda: updater.gate.running)
+
+    async with fleet_of() as fleet:
+        await fleet.load_damaged(IN_STEP_2)
+        updater, running, updating = fleet.gateway.updater, [], []
+        paused = updater.switch._paused
+        updater.switch._paused = lambda *a, **k: updating.append(asyncio.current_task()) or paused(*a, **k)
+        poll, updater.switch.prefixes.max_age = updater.monitor.poll, 4
+        monkeypatch.setattr(updater.monitor, "poll", poll_and_doubt)
+        assert await fleet.step(2) == "delta"
+        await until(lambda: not updater.gate.state.doubters)
+        assert ((await running[0]).status, await cache_version()) == (503, "2")
+        await fleet.step(3)
+        assert await cache_version() == "2"
 
 
 async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(fleet_of):

@@ -15,10 +15,14 @@ from patchswarm import AsyncClient, Client, LoadInFullError, LocalError
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.replica import block_reader, schedule
 from patchswarm.daemon.replica.block_reader import BlockReader
-from patchswarm.daemon.replica.building.patch_reader import chunk_names
+from patchswarm.daemon.replica.building.patch_reader import chunk_names, chunk_readers, read_sums
 from patchswarm.daemon.replica.upkeep import scrubber
+from patchswarm.daemon.service import delta_sources
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.patch.damage import locate
+from patchswarm.storage.patch.sums import digests_and_sums
+from patchswarm.storage.slots.doubts import ANYWHERE
 
 STREAM = "qwen"
 FILES, UNTOUCHED = 8, 1000
@@ -135,12 +139,61 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     assert files_of(pair.root / "out/weight_v000002") == files_of(pair.root / "2")
 
 
+@pytest.mark.parametrize("dtype", ["BF16", "F4"])
+async def test_the_deltas_of_an_undisturbed_step_hash_no_slot(pair_of, monkeypatch, dtype):
+    pair = await pair_of(dtype, slots=3)
+    monkeypatch.setattr(delta_sources, "VERIFY_BYTES_PER_S", 1)  # as for a large model
+    monkeypatch.setattr(delta_sources, "_FRESH_S", 1000)
+    for owner, name in (delta_sources, "block_digests"), (delta_sources, "wrong_blocks"), (Exporter, "_is_intact"):
+        monkeypatch.delattr(owner, name)
+    with Exporter(client := Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:
+        try:
+            await asyncio.to_thread(exporter.step, 20)
+            await pair.step()
+            assert not (await asyncio.to_thread(exporter.step, 20)).full
+            delta = await asyncio.to_thread(client.delta, STREAM, 1, 2)
+        finally:
+            await asyncio.to_thread(exporter._let_go)
+    assert delta["w0"].indices.tolist() == [4 if dtype == "F4" else 2]
+
+
 # findings and restarts
+
+
+async def test_sums_that_miss_a_wrong_block_narrow_no_doubt(pair_of):
+    pair = await pair_of(slots=1)
+    slot = pair.flip(1)
+    signed = read_sums(pair.host.store, pair.host.driver.view.transition_to(STREAM, slot.manifest))
+    with pair.replica.slots.hold(slot) as files:
+        assert locate(files, [1], signed, 1).tensors == ("w0",)
+        assert locate(files, [1], digests_and_sums(files, 1)[1], 1) == ANYWHERE
+
+
+async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(pair_of):
+    pair = await pair_of()
+    await pair.read()
+    pair.flip(1)
+    await pair.step()
+    pair.tensors["w1"].data[:] = np.random.default_rng(1).integers(0, 256, 1 << 16)  # a record without old values
+    async with pair.replica.exclusive():
+        (spare,) = [each.path for each in pair.replica.slots.slots() if each.twin]
+        before, early = files_of(spare), pair.replica.builder.early
+        await pair.publish()
+        complete = partial(pair.host.driver.view.complete, STREAM)
+        await until(lambda: any(each.version == 3 and each.source for each in complete()))
+        patch = next(each for each in complete() if each.version == 3 and each.source)
+        early.apply(patch, pair.replica.current(), [])
+        for read in chunk_readers(pair.host.store, patch):
+            early._started.writer.apply(read())
+        early.roll_back()
+        assert files_of(spare) == before
+    await pair.host.committed(STREAM, 3)
+    assert pair.replica.slots.doubts.covering((1, 1)).tensors == ("w0",)
 
 
 async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restart(pair_of):
     pair = await pair_of()
-    pair.replica._may_begin = lambda _: False  # the rollback of an early build would move the damage
+    pair.replica._may_begin = lambda _: False  # a rollback that copies extents would move the damage
     await pair.read()
     pair.flip(1)
     await pair.step()
