@@ -177,7 +177,9 @@ class OnDemand:
             if self._schedule.route is None:  # or the error is that of a rebuild which is still due
                 self._failures.last = None
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
-            if base and await asyncio.to_thread(self._lacks_room, base, self._pending.size_bytes, route[count - 1]):
+            if base is not None and await asyncio.to_thread(
+                self._lacks_room, base, self._pending.size_bytes, route[count - 1]
+            ):
                 self.make_room()
 
     def _lacks_room(self, base: Slot, pending_bytes: int, last: Transition) -> bool:

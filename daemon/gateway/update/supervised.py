@@ -24,12 +24,14 @@ import structlog
 from ....protocol.gossip.turns import Restart
 from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
+from ...client.lease import REATTACH_S
 from ...client.schemas import VersionInfo
 from ..core.events import Diagnosed, Lost, Started, Stopped
 from ..core.state import Fault
 from ..drivers.base import EngineError, EngineGoneError, Load
 from ..version_policy import Applied, identity
 from .follower import Follower
+from .group_lease import DAEMON_DOWN
 from .loader import VersionRefusedError
 from .startup_files import StartupFiles
 from .switch import MoveInfo, PutOffError
@@ -74,7 +76,8 @@ class SupervisedUpdater(Updater):
             self._files, self.limits.stopped = files, ""
             self._postponed.clear()
             try:
-                lease.check()
+                with contextlib.suppress(*DAEMON_DOWN):
+                    lease.check()
                 with contextlib.suppress(LocalError):  # the follower's own task has most likely heard the mode
                     await model.look()
                 self.loader.on_demand = model.on_demand
@@ -83,7 +86,7 @@ class SupervisedUpdater(Updater):
                 reported = (await self.context.engine.running()).path
                 await self.old_files.aim(least or held)
                 doubts = await self.slots.latest_doubts(model)
-                await holds.aclose()  # only a successful release proves that the files did not change meanwhile
+                await _release(lease, holds)
             except (VersionRefusedError, EngineGoneError):
                 raise
             except (EngineError, LocalError) as error:
@@ -135,3 +138,13 @@ class SupervisedUpdater(Updater):
                 raise PutOffError
         if self.state.why(Fault.DOWN):
             raise PutOffError
+
+
+async def _release(lease: AsyncLease, holds: contextlib.AsyncExitStack) -> None:
+    """Only a successful release proves that the files did not change. A lease outlasts a restart of the daemon."""
+    with contextlib.suppress(*DAEMON_DOWN):
+        return await holds.aclose()
+    while True:
+        await asyncio.sleep(REATTACH_S)
+        with contextlib.suppress(*DAEMON_DOWN):
+            return await lease.release()

@@ -1,14 +1,23 @@
 """A gateway loads files that are behind and catches up by deltas: real daemons, and the plugin's real workers."""
 
+import contextlib
+from functools import partial
+
 import pytest
 
 pytest.importorskip("torch")
 
 # ruff: noqa: F811
-from daemon.gateway.test_on_demand import idle  # noqa: F401
+from daemon.engines.sharded_model import Model, ModelWorker
+from daemon.gateway.test_on_demand import idle, weights  # noqa: F401
 
 from daemon.gateway import host
+from patchswarm import AsyncClient
+from patchswarm.daemon.client.errors import NotRunningError
+from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update.loader import Loader
+from patchswarm.daemon.gateway.update.startup_files import StartupFiles
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
@@ -71,3 +80,29 @@ async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_ve
     status = await idle.gateway.until(lambda status: status.last_error)
     assert (moves(idle), status.ready) == ([(1, "full"), (2, "delta")], True)
     idle.assert_holds(2)
+
+
+async def test_a_daemon_that_restarts_as_the_engine_comes_up_costs_no_second_load(idle, monkeypatch):
+    idle.weights = partial(weights, symmetric=True)
+    await idle.miss(2)
+    idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
+    config = GatewayConfig(
+        engine="vllm", engine_url=idle.vllm.url, listen=("127.0.0.1", 0), socket=idle.socket, stream=host.STREAM
+    )
+    async with (
+        AsyncClient(idle.socket) as client,
+        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
+        contextlib.AsyncExitStack() as holds,
+    ):
+        lease = await holds.enter_async_context(client.lease(host.STREAM))
+        ask, failures = client._connection.ask, [NotRunningError("no daemon answers")] * 2
+
+        async def restarting(call):
+            if failures:
+                raise failures.pop()
+            return await ask(call)
+
+        monkeypatch.setattr(client._connection, "ask", restarting)
+        await gateway.updater.engine_started(lease, StartupFiles(lease.path), holds)
+        assert ([each.method for each in gateway.status().moves], failures) == (["start"], [])
+        assert idle.member.node.replicas[host.STREAM].slots.leases.count() == 0
