@@ -22,7 +22,7 @@ from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..files import Files, named
 from ..memory_map import map_array
 from ..verify import ByteSource
-from .spans import Numbers
+from .spans import Consecutive, Numbers
 
 
 class Lineage:
@@ -35,7 +35,7 @@ class Lineage:
         self.layouts = [start]
         self.sizes = start.derived(RegionTable).size
         """By ID."""
-        self.ids: list[Numbers] = [np.arange(len(self.sizes))]
+        self.ids = [Consecutive(np.arange(len(self.sizes)))]
         """For each layout, by the region's number."""
 
     def add(self, layout: Layout, max_dropped_bytes: int) -> bool:
@@ -47,8 +47,9 @@ class Lineage:
             sizes = np.concatenate((self.sizes, RegionTable(layout).size[is_new]))
             if sizes.sum() - layout.size > max_dropped_bytes or np.bincount(partners[~is_new]).max(initial=0) > 1:
                 return False
-            ids = np.append(ids, -1)[partners]
-            ids[is_new], self.sizes = np.arange(len(self.sizes), len(sizes)), sizes
+            numbers = np.append(ids.whole(), -1)[partners]
+            numbers[is_new] = np.arange(len(self.sizes), len(sizes))
+            ids, self.sizes = Consecutive(numbers), sizes
         self.layouts.append(layout)
         self.ids.append(ids)
         return True
@@ -64,7 +65,7 @@ class Dropped:
     def __init__(self, lineage: Lineage, start: ByteSource, folder: Path) -> None:
         self.places = np.full(len(lineage.sizes), -1)
         """By ID: the region's number in the last layout, or the complement of its number here."""
-        self.places[lineage.ids[-1]] = np.arange(len(lineage.ids[-1]))
+        self.places[lineage.ids[-1].whole()] = np.arange(len(lineage.ids[-1]))
         ids = np.flatnonzero(self.places < 0)
         self.places[ids] = ~np.arange(len(ids))
         self._sizes = lineage.sizes[ids]
@@ -97,7 +98,7 @@ class Renumbered:
     With `dropped`, the `numbers` are the IDs of its lineage. Without it, -1 stands for a region that has no old bytes.
     """
 
-    def __init__(self, files: MappedFiles, numbers: Numbers, dropped: Dropped | None = None) -> None:
+    def __init__(self, files: MappedFiles, numbers: Numbers | Consecutive, dropped: Dropped | None = None) -> None:
         self._files = files
         self._numbers = numbers
         self._dropped = dropped

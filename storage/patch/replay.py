@@ -31,11 +31,11 @@ from ...protocol.codec.decode.steps import decode_steps
 from ...protocol.codec.format.record import SPARSE, STEPS
 from ...protocol.codec.format.ulp import Order, bytes_of, elements_of, order_of
 from ...protocol.dtypes import BITS, Kind, width_bytes
-from ...protocol.errors import BaseMismatchError
+from ...protocol.errors import BaseMismatchError, CodecError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
 from ..checkpoint.mapped_files import Bytes, RegionTable
 from ..parallel import for_each
-from .spans import Numbers, Spans, coarse, merged, overlaps, runs, size_of, spans_of, without
+from .spans import Consecutive, Numbers, Spans, coarse, merged, overlaps, runs, size_of, spans_of, without
 
 Extent = tuple[int, int, int]
 """A file's number, an offset in it, and a size."""
@@ -68,12 +68,16 @@ class _Geometry:
     """Where a layout's regions and files lie if its bytes are counted through all files."""
 
     def __init__(self, layout: Layout) -> None:
-        self.table = layout.derived(RegionTable)
+        self.table = RegionTable(layout)
         sizes, file_sizes = self.table.size, np.array([file.size for file in layout.files], np.int64)
         self.regions = spans_of(np.cumsum(sizes) - sizes, sizes)
         self.files = spans_of(np.cumsum(file_sizes) - file_sizes, file_sizes)
         kinds = np.fromiter((region.kind for file in layout.files for region in file.regions), np.int64, len(sizes))
         self.kinds_and_sizes = np.column_stack((kinds, sizes))
+
+    def rows(self, first: int) -> Numbers:
+        """Return each region's address, kind and size, if the layout's bytes begin at the address `first`."""
+        return np.column_stack((first + self.regions[:, 0], self.kinds_and_sizes))
 
 
 class _Window:
@@ -140,6 +144,7 @@ class _Records:
     def __init__(self, chunk: Chunk, place: Callable[[Numbers], Spans]) -> None:
         self._index = index = index_chunk(chunk())
         rows = index.records
+        self.regions = index.segments[:, 0]
         self._segments = place(index.segments)
         self._owners = np.repeat(np.arange(len(rows)), rows[:, END] - rows[:, FIRST])
         sparse = (rows[:, TYPE] == SPARSE) & (rows[:, EVENTS] > 0)
@@ -161,22 +166,31 @@ class _Records:
 
 
 class _Patch:
-    """A hop, with the address of each region that its records name."""
+    """A hop whose region `n` has the address, kind and size `rows[ids[n]]`.
 
-    def __init__(self, hop: Hop, addresses: Numbers, threads: int) -> None:
+    All hops share the rows, because a side file that grows gives each step of a long chain its own layout.
+    """
+
+    def __init__(self, hop: Hop, ids: Consecutive, rows: Numbers, threads: int) -> None:
         self._hop = hop
         self.key = hop.name, hop.backward
-        self._addresses = addresses
+        self._ids, self._rows = ids, rows
         self._threads = threads
         self._lock = threading.Lock()
         self._reach: Numbers | None = None  # rows of start, end, chunk, and whether the chunk has more than steps
 
-    def is_like(self, other: _Patch) -> bool:
-        return bool(self._hop.name) and self.key == other.key and np.array_equal(self._addresses, other._addresses)
+    def reuse(self, other: _Patch) -> None:
+        if self._hop.name and np.array_equal(self._rows[self._ids.whole(), 0], other._rows[other._ids.whole(), 0]):
+            self._reach = other._reach
 
     def _place(self, segments: Numbers) -> Spans:
-        self._hop.after.derived(RegionTable).places(segments)  # raises for a segment outside its region
-        return spans_of(self._addresses[segments[:, 0]] + segments[:, 1], segments[:, 2])
+        regions, offsets, sizes = segments.T
+        if (segments < 0).any() or (regions >= len(self._ids)).any():
+            raise CodecError(f"a record lies outside the layout of {len(self._ids)} regions")
+        addresses, _, room = self._rows[self._ids[regions]].T
+        if (offsets > room - sizes).any():
+            raise CodecError("a record lies outside its region")
+        return spans_of(addresses + offsets, sizes)
 
     def _survey(self) -> Numbers:
         rows: list[tuple[int, ...]] = []
@@ -217,11 +231,11 @@ class _Patch:
         """Move the window's `known` bytes across this hop, and return which of the `wanted` ones are known then."""
         gained: list[Spans] = []
         lost: list[Spans] = []
-        backward, kinds = self._hop.backward, self._hop.after.derived(_Geometry).kinds_and_sizes
-        starts = self._addresses
-        memory = Views(lambda region, at, size: window.view(starts[region] + at, starts[region] + at + size))
+        backward, kinds = self._hop.backward, np.empty((len(self._ids), 2), np.int64)
+        memory = Views(lambda *segment: window.view(*self._place(np.array([segment]))[0]))
 
         def apply(records: _Records) -> None:
+            kinds[records.regions] = self._rows[self._ids[records.regions], 1:]  # the decoder reads no others
             touching = records.touching(wanted)
             steps, values, banded = (mask & touching for mask in (records.steps, records.values, records.banded))
             for batch in decode_steps(records.only(steps), kinds) if steps.any() else ():
@@ -254,31 +268,37 @@ class Replay:
     def __init__(self, start: Layout, hops: Sequence[Hop], threads: int) -> None:
         self.start = self.end = start
         self._threads = threads
-        self._addresses: Numbers = start.derived(_Geometry).regions[:, 0]
-        self._free = start.size
-        self._patches: list[_Patch] = []
+        self._geometry = start.derived(_Geometry)  # of `end`
+        self._rows, self._free = self._geometry.rows(0), start.size
+        ids, named = Consecutive(np.arange(len(self._rows))), []
         for hop in hops:
-            before = self._addresses
+            before = ids
             self.end = hop.before if hop.backward else hop.after
             if hop.before.root() != hop.after.root():
-                self._follow_regions(hop)
-            self._patches.append(_Patch(hop, before if hop.backward else self._addresses, threads))
+                ids = self._follow_regions(hop, ids)
+            named.append(before if hop.backward else ids)
+        self._addresses = self._rows[ids.whole(), 0]
+        self._patches = [_Patch(hop, own, self._rows, threads) for hop, own in zip(hops, named, strict=True)]
 
     def reuse(self, other: Replay) -> None:
         """Take over what another replay has read of the same hops. Call it before the other methods."""
         theirs = {patch.key: patch for patch in other._patches}
-        for number, patch in enumerate(self._patches):
-            if patch.key in theirs and patch.is_like(theirs[patch.key]):
-                self._patches[number] = theirs[patch.key]
+        for patch in self._patches:
+            if patch.key in theirs:
+                patch.reuse(theirs[patch.key])
 
-    def _follow_regions(self, hop: Hop) -> None:
-        """Give the regions of `end` their addresses. Of several regions with one partner, the first follows it."""
+    def _follow_regions(self, hop: Hop, before: Consecutive) -> Consecutive:
+        """Return the row of each region of `end`. Of several regions with one partner, the first follows it."""
         olds, news = np.unique(np.array(match_regions(hop.before, hop.after), np.int64), return_index=True)
         olds, news = olds[olds >= 0], news[olds >= 0]
         sources, targets = (news, olds) if hop.backward else (olds, news)
-        addresses = self._free + self.end.derived(_Geometry).regions[:, 0]
-        addresses[targets] = self._addresses[sources]
-        self._addresses, self._free = addresses, self._free + self.end.size
+        self._geometry = _Geometry(self.end)
+        ids = np.full(len(self._geometry.regions), -1)
+        ids[targets] = before[sources]
+        added = self._geometry.rows(self._free)[ids < 0]
+        ids[ids < 0] = len(self._rows) + np.arange(len(added))
+        self._rows, self._free = np.concatenate((self._rows, added)), self._free + self.end.size
+        return Consecutive(ids)
 
     def needs(self, extents: Sequence[Extent]) -> list[Extent]:
         """Return what `make` reads of the first version for these extents of the last. Each lies within one block."""
@@ -325,7 +345,7 @@ class Replay:
         Returns each piece's extent; its start address, end address and offset in the file; and the addresses of all
         elements that the pieces touch.
         """
-        geometry = self.end.derived(_Geometry)
+        geometry = self._geometry
         files, offsets, sizes = np.array(extents, np.int64).reshape(-1, 3).T
         asked = spans_of(geometry.files[files, 0] + offsets, sizes)
         if (offsets < 0).any() or (asked[:, 1] > geometry.files[files, 1]).any():

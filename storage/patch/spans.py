@@ -58,3 +58,24 @@ def overlaps(spans: Spans, others: Spans) -> tuple[Numbers, Numbers, Spans]:
 def without(spans: Spans, others: Spans) -> Spans:
     """Return the difference of two merged sets."""
     return overlaps(spans, np.concatenate(([-1], others.ravel(), [np.iinfo(np.int64).max])).reshape(-1, 2))[2]
+
+
+class Consecutive:
+    """An array of mostly consecutive numbers, which takes memory only for each run. Indices must be within it."""
+
+    def __init__(self, numbers: Numbers) -> None:
+        shifts = numbers - np.arange(len(numbers))
+        self._firsts = np.flatnonzero(np.diff(shifts, prepend=shifts[:1] - 1))
+        self._shifts = shifts[self._firsts]
+        self._count = len(numbers)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, indices: Numbers) -> Numbers:
+        numbers: Numbers = indices + self._shifts[np.searchsorted(self._firsts, indices, "right") - 1]
+        return numbers
+
+    def whole(self) -> Numbers:
+        """Return all the numbers."""
+        return np.arange(self._count) + self._shifts.repeat(np.diff(self._firsts, append=self._count))

@@ -1,5 +1,6 @@
 """Any range of a version can be made from another version and the patches between them, or is reported as missing."""
 
+import tracemalloc
 from itertools import pairwise
 
 import numpy as np
@@ -10,10 +11,12 @@ from support.checkpoints import BITS
 from support.streams import safetensors_bytes, write_tree
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
-from patchswarm.protocol.wire.layout import Layout, match_regions
+from patchswarm.protocol.dtypes import Kind
+from patchswarm.protocol.wire.layout import File, Layout, Region, Role, match_regions
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch import replay as replay_module
 from patchswarm.storage.patch import spans
+from patchswarm.storage.patch.renumbering import Lineage
 from patchswarm.storage.patch.replay import Hop, Replay
 
 
@@ -155,3 +158,19 @@ def test_ranges_behave_like_sets(one, other):
     assert members(spans.overlaps(a, b)[2]) == sorted(set(members(a)) & set(members(b)))
     assert len(spans.coarse(a, 2)) == min(len(a), 2)
     assert set(members(spans.coarse(a, 2))) >= set(members(a))
+
+
+def test_a_side_file_that_grows_costs_no_memory_for_each_tensor_and_step():
+    weights = File("weights", tuple(Region(Role.TENSOR, Kind.BF16, 2, str(n), "BF16", (1,)) for n in range(2000)))
+    layouts = [Layout((File("metrics", (Region(Role.BLOB, Kind.BYTES, n + 1),)), weights)) for n in range(41)]
+    hops, lineage = [Hop(*pair, []) for pair in pairwise(layouts)], Lineage(layouts[0])
+    Replay(layouts[0], hops[:1], 1)
+    tracemalloc.start()
+    try:
+        replay = Replay(layouts[0], hops, 1)
+        assert all(lineage.add(layout, 1 << 20) for layout in layouts[1:])
+        arrays = tracemalloc.take_snapshot().filter_traces([tracemalloc.DomainFilter(True, np.lib.tracemalloc_domain)])
+    finally:
+        tracemalloc.stop()
+    assert sum(each.size for each in arrays.traces) < 120 * len(weights.regions)
+    assert replay.needs([(0, 0, 41), (1, 10, 20)]) == [(1, 10, 20)]
