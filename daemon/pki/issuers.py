@@ -26,6 +26,7 @@ from ...protocol.wire.signatures import peek, sign, verify
 from ..config.units import parse_address
 from ..errors import DaemonError
 from . import invites
+from .ca import Issuing
 from .identity import Identity
 
 COUNT_EVERY_S: Final = 5.0
@@ -149,3 +150,12 @@ def invite_of(membership: bytes) -> bytes:
         return peek(membership, Membership).invite
     except ProtocolError:  # the third field is a signed Issuer, which is longer than any invite ID
         return peek(membership, IssuedMembership).invite
+
+
+def invite_to_renew(membership: bytes, ca_key: bytes, issuing: Issuing) -> bytes:
+    """Return the invite ID that a renewal keeps, since a vouch may have been granted to it.
+
+    That is none if another issuer named it, whose word would otherwise outlast its revocation.
+    """
+    is_own = verify_membership(membership, ca_key).issuer in (None, issuing.key.public_key().public_bytes_raw())
+    return invite_of(membership) if is_own else b""

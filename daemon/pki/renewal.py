@@ -212,9 +212,9 @@ class CertificateRenewal:
         ):
             return
         self._issued[link.node] = now_s
-        invite = issuers.invite_of(link.record.membership)  # a vouch may have been granted to it
+        invite = issuers.invite_to_renew(link.record.membership, self._swarm.gossip.members.ca_key, self._own.issuing)
         if invites.publishes(self._own.keys.with_name("invites"), invite.hex()):
-            invite = b""  # another issuer may have named it, and this signature would give the right to publish
+            invite = b""  # only an enrollment gives the right to publish
         certificates, membership = self._own.issuing.issue(link.node_key, dt.datetime.now(dt.UTC), invite=invite)
         _log.info("renewed a peer's certificate", node=short(link.node))
         self._tell(number, Renewed(ca.to_der(certificates), membership))

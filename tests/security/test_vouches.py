@@ -12,7 +12,7 @@ from daemon.single import Single, until
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.pki import ca
-from patchswarm.daemon.pki.issuers import invite_of
+from patchswarm.daemon.pki.issuers import invite_of, invite_to_renew
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.service import fleet_service, vouches
 from patchswarm.protocol.wire.enrollment import decode_token
@@ -97,3 +97,15 @@ async def test_the_oldest_result_makes_way_and_stays_away(head, monkeypatch):
     for _ in range(2):
         await head.node.service.hosts.set_witness("ab" * 32, granted=True)
         assert vouched(head) == [B, C]
+
+
+def test_a_renewal_drops_an_invite_that_another_issuer_named():
+    key, certificate = ca.make_authority(UTC_NOW)
+    public, head, other = (
+        ca.public_key_of(certificate),
+        ca.Issuing(key, certificate),
+        ca.make_issuer(key, certificate, UTC_NOW),
+    )
+    by_head, by_other = (each.issue(public, UTC_NOW, invite=b"i" * 16)[1] for each in (head, other))
+    assert invite_to_renew(by_head, public, other) == invite_to_renew(by_other, public, other) == b"i" * 16
+    assert invite_to_renew(by_other, public, head) == b""
