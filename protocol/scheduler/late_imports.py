@@ -91,6 +91,8 @@ class LateImports:
         importers = relays_of(needy | {self._node: own}, site, MAX_RELAYS, at_origin=True)
         has_share, idle_s = self._node in importers, now_s - download.busy_s
         patience_s = PATIENCE_S if has_share else PATIENCE_S * (1 + OUTSIDER_RANK)
+        if self._stalled_s:  # a neighbor takes its part of a lost share only once its own patience has ended
+            patience_s += PATIENCE_S
         if not needy or (has_share and idle_s > 2 * patience_s + _SLOWER * (download.busy_s - download.began_s)):
             return EVERYTHING
         unasked = patch.unasked()

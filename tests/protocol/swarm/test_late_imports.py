@@ -23,4 +23,4 @@ def test_a_neighbor_that_downloads_nothing_loses_its_share():
     world, last, needed, (idle, *others) = late_site(3, 36, 1)
     idle.swarm.downloader.hold_off(world.now_s + 1000)
     world.until(lambda: world.all_have(last, others), 10)
-    assert world.asked_of["head"] <= 1.25 * needed, "the others split most of its third"
+    assert world.asked_of["head"] <= 1.05 * needed, "the others split its third"
