@@ -154,7 +154,7 @@ def _publish(job: Any, folder: Path, stream: str, files: int, label: str) -> Pub
         rows = -(-tensors.shape[1] // job.world)
         job.files, job.shards = files, {}
         for number in sorted(range(TENSORS), reverse=bool(files % 2)):
-            part = tensors[number].split(rows)[job.rank]
+            part = tensors[number, job.rank * rows : (job.rank + 1) * rows]
             job.shards[f"w{number}"] = Shard(part, tuple(tensors.shape[1:]), (job.rank * rows, 0))
         shard_bytes = -(-TENSORS // files) * weights.nbytes // TENSORS
         job.publisher = Publisher(stream, side_files=folder / "base", shard_bytes=shard_bytes)
