@@ -106,6 +106,6 @@ def test_a_renewal_drops_an_invite_that_another_issuer_named():
         ca.Issuing(key, certificate),
         ca.make_issuer(key, certificate, UTC_NOW),
     )
-    by_head, by_other = (each.issue(public, UTC_NOW, invite=b"i" * 16)[1] for each in (head, other))
-    assert invite_to_renew(by_head, public, other) == invite_to_renew(by_other, public, other) == b"i" * 16
+    by_head, by_other = (each.issue(public, UTC_NOW, invite=b"i" * 8)[1] for each in (head, other))
+    assert invite_to_renew(by_head, public, other) == invite_to_renew(by_other, public, other) == b"i" * 8
     assert invite_to_renew(by_other, public, head) == b""
