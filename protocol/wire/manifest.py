@@ -57,7 +57,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     node_key: Key
     not_after: Counter
     invite: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
-    """ID of the invite that the node enrolled with, so that every issuer can count its uses. Empty after a renewal."""
+    """ID of the invite that the node enrolled with, so that issuers can count its uses. A renewal may drop it."""
 
 
 class Issuer(msgspec.Struct, frozen=True, array_like=True):

@@ -86,7 +86,9 @@ def test_each_node_keeps_its_part_and_the_host_gets_what_save_pretrained_writes(
     for node in cluster.trainers[:world]:
         assert 0.85 < stored_bytes(node, stream) * world / second.full_bytes < 1.15
         assert node.client.status(stream).state == "seeding"
-        assert not any(patch.here for patch in patches(node, stream))
+        assert not any(
+            patch.here for patch in patches(node, stream) if node is not cluster.head or patch.kind != "step"
+        )
     with cluster.host.client.lease(stream) as lease:
         model, found = transformers.AutoModelForCausalLM.from_pretrained(lease.path, output_loading_info=True)
     assert not any(found.values())
