@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -126,11 +128,16 @@ class RemoteHead:
         head, driver, why = self._right.head, self._driver, "its address is unknown"
         await until(lambda: head in self._gossip.nodes, _GOSSIP_S)
         advertised = self._gossip.nodes[head].addresses if head in self._gossip.nodes else ()
-        for address in dict.fromkeys((*advertised, *driver.swarm.settings.seeds[:1])):  # or where this node joined
+        addresses = deque(dict.fromkeys((*advertised, *driver.swarm.settings.seeds[:1])))  # or where this node joined
+        deadline_s = time.monotonic() + _ANSWER_S
+        while addresses:
+            address = addresses.popleft()
             try:
                 reader, writer = await driver.handshaker.dial_policy.dial(address, driver.publish_tls)
             except (OSError, ValueError) as error:
                 why = f"{address}: {str(error) or 'no answer'}"
+                if isinstance(error, TimeoutError) and time.monotonic() < deadline_s:  # the head may only be busy
+                    addresses.append(address)
                 continue
             session = writer.get_extra_info("ssl_object")
             if session and isinstance(end := tls.classify(session), tls.PublishEnd) and digest(end.node_key) == head:
