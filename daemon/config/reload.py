@@ -36,6 +36,8 @@ def reload(running: Config, file: Config) -> Reload:
     """The running configuration with the file's reloadable keys."""
     before, after = _flat(running), _flat(file)
     changed = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
+    if running.storage.retains_by_bytes != file.storage.retains_by_bytes:
+        changed = sorted({*changed, "storage.retain_versions"})
     applied = [key for key in changed if key in RELOADABLE]
     config = running
     for key in applied:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Mapping
+from enum import IntEnum
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_type_hints
 
@@ -41,6 +42,12 @@ def _check_stream(name: str, check: Callable[[str], object] = check_stream_name)
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1024)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86400)]
+
+
+class _Unset(IntEnum):
+    """Defaults that programs read as numbers, but that differ from the same number in the file."""
+
+    RETAIN_VERSIONS = 16
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -132,12 +139,12 @@ class Storage(Section, frozen=True):
     ] = 2
     memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
     retain_versions: Annotated[
-        Count | Literal["auto"],
+        Count,
         _doc(
-            "Versions per stream whose chunks are kept for others to fetch. 'auto' keeps 16, and older steps up to "
-            "retain_bytes or else 0.55 times the model's size."
+            "Versions per stream whose chunks are kept for others to fetch. Unless this key is set, older steps stay "
+            "too, up to retain_bytes or else 0.55 times the model's size."
         ),
-    ] = "auto"
+    ] = _Unset.RETAIN_VERSIONS
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
     retain_age_s: Annotated[
         Seconds, _doc("Age limit of those chunks in seconds, from when this daemon got them; 0 for no limit.")
@@ -184,9 +191,9 @@ class Storage(Section, frozen=True):
     ] = Size(0)
 
     @property
-    def whole_versions(self) -> int:
-        """The number of versions of which every kind of patch is retained."""
-        return 16 if self.retain_versions == "auto" else self.retain_versions
+    def retains_by_bytes(self) -> bool:
+        """Whether steps older than `retain_versions` stay while there is room."""
+        return self.retain_versions is _Unset.RETAIN_VERSIONS
 
 
 NOT_SERVED: Final = "!not-served"

@@ -399,7 +399,7 @@ class Node:
 
     def _problems(self) -> list[str]:
         """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
-        retained = self.config.storage.whole_versions
+        retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
         return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._gateway_problems()
 

@@ -34,8 +34,8 @@ async def keep_step(context: PublishContext, patch: Transition, model_bytes: int
         return
     driver.want_patches(stream, [patch.attempt], ())
     count = sum(total <= limit for total in accumulate(sizes))
-    if storage.retain_versions != "auto":
-        count = min(count, storage.whole_versions)
+    if not storage.retains_by_bytes:
+        count = min(count, storage.retain_versions)
     following = planner.following.get(stream)
     if following and not following.relayed_for and sum(sizes[count:]) > _SLACK * sum(sizes[:count]):
         parts = ((states[each.attempt], part) for each in steps[max(count, 1) :] for part in each.parts[1:])

@@ -200,7 +200,7 @@ class Retention:
 
     @contextmanager
     def protecting(self, patches: Iterable[Transition]) -> Iterator[None]:
-        """Keep these patches while the context lasts."""
+        """Keep these patches while the context lasts. Only programs written for earlier releases call this."""
         attempts = Counter(patch.attempt for patch in patches)
         self._protected += attempts
         try:
@@ -211,7 +211,7 @@ class Retention:
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
         self._storage = storage
-        self._limits = Limits(storage.whole_versions, storage.retain_bytes or None, storage.retain_age_s or None)
+        self._limits = Limits(storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None)
 
     async def run(self, replica: Replica) -> None:
         """Delete what is over the limits in one stream."""
@@ -225,7 +225,7 @@ class Retention:
     async def _delete(self, replica: Replica, limits: Limits) -> None:
         gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
         stream, is_full = replica.stream, limits is not self._limits
-        by_bytes = self._storage.retain_versions == "auto" and not is_full
+        by_bytes = self._storage.retains_by_bytes and not is_full
         free_bytes = await asyncio.to_thread(Files().free_bytes, self._store.root) if by_bytes else 0
         head = gossip.head_digest(stream)
         if head is None:

@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.reload import RELOADABLE, reload
-from patchswarm.daemon.config.schema import Config, Limits, Log, Storage, Stream, Streams
+from patchswarm.daemon.config.schema import Config, Limits, Log, Storage, Stream, Streams, render
 
 replace = msgspec.structs.replace
 
@@ -32,3 +33,15 @@ def test_a_table_of_a_stream_waits_key_by_key():
 def test_every_reloadable_key_exists(key):
     section, name = key.split(".")
     assert hasattr(getattr(Config(), section), name)
+
+
+def test_unset_retention_reads_as_16_but_differs_from_an_explicit_16(tmp_path):
+    unset, explicit = (
+        Config.parse(render({"storage": keys}), Home(tmp_path)) for keys in ({}, {"retain_versions": 16})
+    )
+    assert "# retain_versions = 16\n" in render({})
+    assert (unset.storage.retain_versions + 1, str(unset.storage.retain_versions)) == (17, "16")
+    for running, file in ((unset, explicit), (explicit, unset)):
+        found = reload(running, file)
+        assert found.applied == ["storage.retain_versions"]
+        assert found.config.storage.retains_by_bytes == (file is unset)

@@ -85,7 +85,7 @@ def test_a_full_transition_is_made_as_often_as_asked(own_fleet, stream, tmp_path
 def test_the_ways_in_outlive_the_retention_of_everything_else(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     config = fleet.head.home / "config.toml"
-    config.write_text(config.read_text().replace('# retain_versions = "auto"', "retain_versions = 1"))
+    config.write_text(config.read_text().replace("# retain_versions = 16", "retain_versions = 1"))
     configured(fleet.head, stream, anchor_every=2)
     directory, _ = published(fleet, stream, tmp_path, random, range(1, 7), model())
     logged(fleet.head, "old chunks deleted", 1)
