@@ -72,7 +72,7 @@ DISK_TARGETS = {
     "model pages in RAM after the first load": (None, "x"),
     "model pages in RAM after a rebuild": (None, "x"),
     "copies on disk": (1.05, "x"),
-    "copies on disk, peak during a rebuild": (2.05, "x"),
+    "copies on disk, peak during a rebuild": (1.05, "x"),
     "the whole home before a rebuild": (None, "x"),
     "host CPU per change": (15, " ns"),
 }
