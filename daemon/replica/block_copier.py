@@ -18,9 +18,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from ...protocol.chain.two_way_paths import PathsTo
 from ...protocol.gossip.presence import downloads
+from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.wire.layout import BLOCK_BYTES
-from ...protocol.wire.manifest import Head, Manifest, NodeRecord
+from ...protocol.wire.manifest import Head, Manifest, NodeRecord, Route
 from ...storage.block_table import block_table
 from ...storage.errors import NotRetainedError, StorageError
 from ...storage.patch.replay import Replay
@@ -79,13 +81,33 @@ class BlockCopier:
             for copy in copies_elsewhere(self._swarm, self._stream, b"")
             if copy.manifest in known and known[copy.manifest].stream == self._stream
             if copy.distance is Distance.SITE or not within_site
-        }
+        } - self._orphans()
+
+    def _orphans(self) -> set[bytes]:
+        """Return the latest version if only a part of its shares is left. A host with files awaits the next step."""
+        latest, presence = self._swarm.gossip.head_digest(self._stream), self._swarm.presence
+        patches = (each for each in self._swarm.gossip.routes(self._stream) if each.target == latest)
+        torn = {each.target for each in patches if not all(presence.is_online(part.node) for part in each.parts[1:])}
+        return torn - hosted_versions(presence, self._stream) if torn and self._replica.slots.slots() else set()
+
+    def is_skipped(self) -> bool:
+        """Whether the head has skipped the version of this host's files, from which steps lead back and then on."""
+        latest = self._swarm.gossip.head_digest(self._stream)
+        slots = [slot for slot in self._replica.slots.slots() if not slot.withdrawn]
+        if not (latest and slots):
+            return False
+        steps = (each for each in self._swarm.gossip.routes(self._stream) if each.kind is Route.STEP)
+        path = PathsTo(latest, steps, lambda _: 1).path(max(slots, key=lambda slot: slot.order).manifest)
+        return bool(path) and path[0].backward and path[-1].patch.order > path[0].patch.order
 
     def target(self) -> bytes:
         """Return the newest version that can be made, or b"". The latest one may have died with its origin."""
         if (leader := self._leader()) and (theirs := self._partial_of(leader)):
             return theirs[0]
         reached, planner = self.offered(within_site=self._is_near()), self._swarm.downloader.planner
+        if self.is_skipped():  # the files also give the versions before theirs
+            reached.update(*(self._reader.paths_to(slot.manifest).costs for slot in self._replica.slots.slots()))
+            reached &= self._swarm.gossip.manifests.keys()
         for patch in sorted(self._swarm.gossip.routes(self._stream), key=lambda each: each.order):
             if patch.source in reached and planner.fetch_cost(patch) is not None:
                 reached.add(patch.target)

@@ -88,6 +88,8 @@ class Bootstrap:
         state, own = swarm.downloader.inventory.patches.get(snapshot.attempt), swarm.gossip.nodes.get(swarm.node)
         if self._has_failed or own is None or state is None or 2 * state.stored_bytes() >= size_of(snapshot):
             return False
+        if self._copier.is_skipped():
+            return True
         # A snapshot spreads to many hosts faster than blocks do, but the steps after it cost another pass.
         is_near = self._planner.near_share(state) > 0.99
         if is_near and (len(chain) == 1 or state.have.data or self._replica.slots.slots()):
@@ -139,7 +141,7 @@ class Bootstrap:
     def _patience(self) -> int:
         """Return the polls to wait. A chain is worth many if this host has a version, or no peer has a whole copy."""
         has_slots = bool(self._replica.slots.slots())
-        if self._is_withheld():
+        if self._is_withheld() or self._copier.is_skipped():
             return 2 * PATIENCE_POLLS if has_slots else 1
         heads = (head for peer in self._driver.swarm.connected() if peer.record for head in peer.record.all_heads)
         return STRANDED_POLLS if has_slots or all(head.stream != self._stream for head in heads) else PATIENCE_POLLS
@@ -163,10 +165,11 @@ class Bootstrap:
         return max((slot.order for slot in self._replica.slots.slots() if not slot.withdrawn), default=(0, 0))
 
     def _can_join(self) -> bool:
-        """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
+        """Return whether some copy gives a newer version than this host has, and nothing is being built."""
         if self._stream in self._planner.seeding or self._replica.slots.is_updating_in_place:
             return False
-        newest = max(map(self._copier.order, self._copier.offered()), default=(0, 0))
+        names = {self._copier.target()} - {b""} if self._copier.is_skipped() else self._copier.offered()
+        newest = max(map(self._copier.order, names), default=(0, 0))
         return newest > self._served() and self._replica.schedule.rebuilding is None
 
     def _is_stuck(self) -> bool:
@@ -179,7 +182,7 @@ class Bootstrap:
                 not (p.source or p.missing_meta() or p.is_evicted) and p.named < (p.expected() or 0) for p in patches
             ):
                 return False  # an index is still loading, and may show that most of the snapshot is here
-            return bool(self._copier.offered(within_site=True)) and self._can_join()
+            return bool(self._copier.offered(within_site=True) or self._copier.is_skipped()) and self._can_join()
         if self._replica.slots.slots():
             return cost is None and self._can_join()
         return (cost is None or cost > latest.size) and not self._replica.versions.compares_base and self._can_join()

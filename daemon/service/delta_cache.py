@@ -26,6 +26,7 @@ import structlog
 
 from ...protocol.bitmap import iterate
 from ...protocol.chain.shortest_path import plan_route
+from ...protocol.chain.two_way_paths import PathsTo
 from ...protocol.errors import ProtocolError
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest, Route, Transition
@@ -172,11 +173,15 @@ class DeltaCache:
 
     async def _stop(self, replica: Replica, start: int, newest: int, *, relative: bool) -> int:
         """Return how far one delta leads on the way from `start` to `newest`."""
+        if newest == start + 1:
+            return newest
         try:
-            route = () if newest == start + 1 else self._chain(replica, start, newest)[1].route
+            begin, last = self._chain(replica, start, newest)
         except (UnknownVersionError, LoadInFullError):
             return newest  # an absolute delta needs no patches
-        span = await self._threads.do(replica.rebuilds.delta_limit.span, route) if route else ()
+        route = last.route
+        span = await self._threads.do(replica.rebuilds.delta_limit.span, route)
+        span = route[: max(len(span), 1 + sum(patch.order <= begin.order for patch in route))]  # past any undone steps
         if len(span) == len(route) or self._manifests(replica, span[-1].version)[0][0] != span[-1].target:
             return newest  # also if a later epoch has used the stop's number again
         if relative or span[-1] in replica.pending.steps:
@@ -286,7 +291,10 @@ class DeltaCache:
                 raise LoadInFullError(f"the patches to version {last.version} cannot be read ({error})") from None
 
     def _chain(self, replica: Replica, start: int, end: int | None) -> tuple[Transition, _End]:
-        """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred."""
+        """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred.
+
+        If the head has skipped `start`, as it does when it believes a step lost, the first patches are to be undone.
+        """
         view, stream = self._driver.view, replica.stream
         ends = self._manifests(replica, end)
         if end is not None and start > end and not self._is_after(replica, end, start):
@@ -299,10 +307,15 @@ class DeltaCache:
         patches = [each for each in view.complete(stream) if each.source and view.is_usable(stream, [each])]
         begins = [found for name, _ in self._manifests(replica, start) if (found := view.transition_to(stream, name))]
         name, manifest = ends[0]
+        steps = [each for each in patches if each.kind is Route.STEP]
         for begin in begins:
-            for legs in [each for each in patches if each.kind is Route.STEP], patches:
+            for legs in steps, patches:
                 if (route := plan_route({begin.target}, name, legs, lambda _: 0)) is not None:
                     return begin, _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
+        paths = PathsTo(name, steps, lambda _: 1)
+        for begin in begins:
+            if begin.order < (manifest.epoch, end) and (route := tuple(m.patch for m in paths.path(begin.target))):
+                return begin, _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
         if (newest := replica.newest()) is None or newest.order < (manifest.epoch, end):
             raise UnknownVersionError(f"version {end} of {stream} has not arrived", remedy="wait until it is committed")
         raise LoadInFullError(f"the patches from version {start} to version {end} are not stored here")

@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -127,6 +128,8 @@ class RelativeSteps:
     ) -> IO[bytes]:
         """Return the delta along `route` as an unlinked file in memory or in `folder`. `start` leads to its source.
 
+        A patch that leads to the version reached so far is undone, which must not be the last one.
+
         `check` is called between steps, and may raise to end the work. Raises LoadInFullError with the cause,
         NoSpaceError, and what reading a patch raises.
         """
@@ -150,18 +153,23 @@ class RelativeSteps:
         layout, logs = self.layout_of(start), list[ChangeLog]()
         sums = [_sums(self._store, each, self.layout_of(each)) for each in (start, route[-1] if route else start)]
 
-        def decode(own: Layout, contents: memoryview) -> Iterator[Batch]:
+        def decode(own: Layout, undone: bool, contents: memoryview) -> Iterator[Batch]:
             check()
-            return decode_steps(contents, own.derived(_regions))
+            for batch in decode_steps(contents, own.derived(_regions)):
+                yield replace(batch, new=-batch.new) if undone else batch
 
         with storing(folder):
+            at = start.target
             for patch in route:
+                if undone := patch.target == at:
+                    self._begun = None  # it was decoded forwards
+                at = patch.source if undone else patch.target
                 used_bytes = sum(log.size_bytes for log in logs)
                 decoding = self._take(patch, folder, used_bytes)
                 _check_tensors(layout, decoding.log.layout, patch)
                 with _explained(patch):
                     try:
-                        logs.append(decoding.complete(patch, partial(decode, decoding.log.layout)))
+                        logs.append(decoding.complete(patch, partial(decode, decoding.log.layout, undone)))
                     except LogFullError:
                         if used_bytes + decoding.log.size_bytes > _budget_bytes(layout):
                             raise
