@@ -42,6 +42,11 @@ REFUSED_S: Final = 0.1
 _LEADER_RATE: Final = 4 << 20
 """A joining neighbor that supplies fewer bytes per second is no longer waited for."""
 
+_PROBE_S: Final = 600.0
+_PROBE_BLOCKS: Final = 16
+_PROBE_GAIN: Final = 4
+"""At this interval, a waiting host fetches so many blocks itself. It stops waiting if that is so many times faster."""
+
 _GUESSES: Final = 3
 """Node records lag behind the slots, so after a refusal this many of the newest versions are tried as well."""
 
@@ -69,6 +74,7 @@ class BlockCopier:
         self._of_joiners: dict[bytes, None] = {}  # the latest versions of the neighbors' partial copies
         self._passed_over: set[bytes] = set()
         self._has_stalled = False
+        self._probed_s, self._gained = time.monotonic(), 0  # and the blocks that have come since
         self._progress_s = self._window_s = time.monotonic()
 
     # -- sources --------------------------------------------------------------------------------------------
@@ -208,6 +214,9 @@ class BlockCopier:
         reading.later_bytes = copy.layout.size
         while (blocks := copy.missing(size)) or self._runs:
             copies, leader = list(self._copies(guessing=refusals > 0)), self._leader()
+            if blocks and leader is not None and time.monotonic() - self._probed_s > _PROBE_S:
+                await self._probe(reading, leader)
+                continue
             if not blocks:
                 source, blocks, _ = self._runs.pop(0)
                 blocks = copy.held_at(source, blocks)
@@ -216,6 +225,7 @@ class BlockCopier:
             await finish(asyncio.to_thread(copy.set_aside, needed))
             reading.within_site = leader is not None or self._is_near()
             left = await reading.blocks(blocks, copy.write, copies)
+            self._gained += len(blocks) - len(left)
             copy.give_up(left)
             copy.release(lambda block: any(block in run.needs for run in self._runs))
             self.show_progress()
@@ -230,6 +240,16 @@ class BlockCopier:
                 return target
             await asyncio.sleep(REFUSED_S if refusals > 1 else 0)
         return b""
+
+    async def _probe(self, reading: Reading, leader: NodeRecord) -> None:
+        """Compare the leader's rate with this host's own, on the blocks that the leader will fetch last."""
+        blocks, began_s = self._copy.missing(len(block_table(reading.layout)))[-_PROBE_BLOCKS:], time.monotonic()
+        reading.within_site = False
+        count = len(blocks) - len(await reading.blocks(blocks, self._copy.write))
+        now_s = time.monotonic()
+        if count * (began_s - self._probed_s) > _PROBE_GAIN * self._gained * (now_s - began_s):
+            self._passed_over.add(leader.node_key)
+        self._probed_s, self._gained = now_s, 0
 
     def _check_progress(self, leader: NodeRecord | None) -> None:
         """Turn to the next kind of source if this one has stalled. Raises StorageError after the last."""
