@@ -25,6 +25,7 @@ from ..publish.rollback import RollbackStep
 from ..replica.copies import Copy
 from ..replica.replica import Replica
 from ..runtime.threads import finish
+from ..sharded.hand_off import reachable_version
 from .checkout import CheckoutBuilder, local_copies
 
 _log: Final = structlog.get_logger(__name__)
@@ -112,7 +113,8 @@ class History:
         context, publisher = self._publishing
         try:
             async with publisher.reserve(wanted.stream) as reserved:
-                return await RollbackStep(context, reserved, replica.reader, wanted.manifest, copies).publish(label)
+                step = RollbackStep(context, reserved, replica.reader, wanted.manifest, copies)
+                return await step.publish(label, reachable_version(context.driver.swarm, wanted.stream))
         except NotRetainedError as error:
             _log.warning("the rollback needs a copy of the model on this node", stream=wanted.stream, reason=str(error))
             return None

@@ -125,6 +125,7 @@ class RollbackStep:
         self._reserved = reserved
         self._reader = reader
         self._target = target
+        self._latest = context.driver.swarm.gossip.head_digest(reserved.stream) or b""
         self._copies = copies
         self._lock = threading.Lock()
         self._chunks: list[tuple[bytes, int]] = []
@@ -132,10 +133,13 @@ class RollbackStep:
         self._changed = 0
         self._is_committed = False
 
-    async def publish(self, label: str) -> PublishResult:
-        """Make the version. Raises NotRetainedError if either version cannot be read, and StorageError."""
+    async def publish(self, label: str, source: bytes = b"") -> PublishResult:
+        """Make the version, as a step from `source` if hosts cannot reach the latest one.
+
+        Raises NotRetainedError if either version cannot be read, and StorageError.
+        """
         began_s, reader, stream = time.monotonic(), self._reader, self._reserved.stream
-        parent = await reader.patches.patch_to(self._context.driver.swarm.gossip.head_digest(stream) or b"")
+        parent = await reader.patches.patch_to(source or self._latest)
         epoch, hosted = self._reserved.open_stream(), hosted_versions(self._context.driver.swarm.presence, stream)
         if parent.epoch != epoch and parent.target not in hosted:
             raise NotRetainedError("the latest version is of an earlier epoch, and no host has it")
@@ -218,7 +222,7 @@ class RollbackStep:
         size_bytes = sum(size for _, size in self._chunks)
         parts = (TransitionPart(own.node, own.key, 0, len(self._chunks), size_bytes, own.layout, table, index),)
         version, roots = (opening.stream, opening.epoch, opening.version), (ManifestPart(own.layout.root, table.root),)
-        manifest = Manifest(*version, opening.source, opening.attempt, label, opening.size, roots)
+        manifest = Manifest(*version, self._latest, opening.attempt, label, opening.size, roots)
         ends = opening.source, announcer.digest(manifest)
         patch = Transition(*version, Route.STEP, *ends, opening.attempt, parts, leaf_sum=original.leaf_sum)
         persist = partial(context.commit_without_slot, patch.stream, Mark(patch.epoch, patch.version, patch.target))

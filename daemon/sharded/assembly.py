@@ -93,7 +93,7 @@ class Assembly:
         self._nodes = tuple(nodes)
         self._check_nodes()
         stream = reserved.stream
-        epoch, source = reserved.open_stream(), reachable_version(self._driver.swarm, stream)
+        epoch, source = reserved.open_stream(), reachable_version(self._driver.swarm, stream, self._nodes)
         self._latest = self._gossip.head_digest(stream) or b""
         parent, start = (b"", b""), self._gossip.manifests.get(source)
         # The last version of an earlier epoch may have been lost with its head.

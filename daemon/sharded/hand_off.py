@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.core import Swarm
 from ...protocol.wire.manifest import Route, Transition
@@ -27,16 +29,18 @@ def stranded_version(swarm: Swarm, stream: str, node: bytes) -> int | None:
     return min((each.version for each in own if each.target not in safe), default=None)
 
 
-def reachable_version(swarm: Swarm, stream: str) -> bytes:
+def reachable_version(swarm: Swarm, stream: str, trainers: Iterable[bytes] = ()) -> bytes:
     """On the head, return the manifest digest of the version from which the next step should lead.
 
     That is the latest one, unless its trainer has gone with steps that no host took. A step from the version before
-    those spares all hosts a snapshot.
+    those spares all hosts a snapshot. A node has gone unless it is connected or one of the next step's `trainers`,
+    because a head that has just started takes a killed node for online.
     """
     latest, mirrored = swarm.gossip.head_digest(stream) or b"", swarm.downloader.planner.mirrored.get(stream, ())
+    present = {*trainers, *(peer.node for peer in swarm.connected())}
 
     def is_orphan(patch: Transition) -> bool:
-        return not all(swarm.presence.is_online(part.node) for part in patch.parts[1:] if part.count)
+        return not all(part.node in present for part in patch.parts[1:] if part.count)
 
     def is_lost(patch: Transition) -> bool:
         state = swarm.downloader.inventory.patches.get(patch.attempt)

@@ -71,6 +71,26 @@ def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fl
     assert received_bytes(host) < SIZE / 4
 
 
+@pytest.mark.extended
+def test_a_restarted_head_rolls_back_past_a_lost_version_by_a_step(own_fleet):
+    head, data = own_fleet.head, list(itertools.islice(steps(), 3))
+    host = own_fleet.nodes["host"] = Node(own_fleet.root, "host", head.site)
+    host.join(head.invite(), "--rebuild", "on-demand")
+    host.start()
+    survivor, killed = joined(own_fleet, head.invite("--publish", "s"), "survivor", "killed")
+    for each in data[:2]:
+        with Ranks(sockets(survivor, killed), each) as ranks:
+            assert host.client.wait("s", ranks.commit().version, WAIT_S)
+    assert lose_step(survivor, killed, data[2]) == 3
+    head.kill()
+    head.start()
+    head.client.wait_fleet("s", 2, hosts=1, until="committed", timeout_s=WAIT_S)
+    assert head.client.rollback("s", 1).patch_bytes < SIZE / 10
+    assert host.client.wait("s", 4, WAIT_S)
+    with host.client.lease("s", 4) as lease:
+        assert (lease.path / "weights").read_bytes() == data[0]
+
+
 @pytest.mark.slow
 def test_a_host_does_not_copy_the_shares_that_are_left_of_a_lost_version(own_fleet):
     host, data = own_fleet.add("host", own_fleet.head.site), steps()
