@@ -38,6 +38,8 @@ def reload(running: Config, file: Config) -> Reload:
     changed = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
     if running.storage.retains_by_bytes != file.storage.retains_by_bytes:
         changed = sorted({*changed, "storage.retain_versions"})
+    if running.storage.explicit_pending_share != file.storage.explicit_pending_share:
+        changed = sorted({*changed, "storage.pending_share"})
     applied = [key for key in changed if key in RELOADABLE]
     config = running
     for key in applied:

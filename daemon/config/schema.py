@@ -50,6 +50,10 @@ class _Unset(IntEnum):
     RETAIN_VERSIONS = 16
 
 
+_UNSET_SHARE: Final = float("0.05")
+"""Such a default for `pending_share`. Only its identity tells it from the same number in the file."""
+
+
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A table of the file."""
 
@@ -176,12 +180,13 @@ class Storage(Section, frozen=True):
         _doc("When the files are updated: at 'each_step', or 'on_demand' when something reads them."),
     ] = "each_step"
     pending_share: Annotated[
-        Annotated[float, msgspec.Meta(gt=0)] | Literal["auto"],
+        float,
+        msgspec.Meta(gt=0),
         _doc(
             "With 'on_demand', the files are also updated once the pending patches exceed this share of the model "
-            "and 1 MiB. 'auto' waits for 224 to 320 steps or about the model's size, differently on each host."
+            "and 1 MiB. Unless this key is set, each host waits for 224 to 320 steps or 1.1 to 1.6 times the model."
         ),
-    ] = "auto"
+    ] = _UNSET_SHARE
     max_delta_bytes: Annotated[
         Size,
         _doc(
@@ -194,6 +199,11 @@ class Storage(Section, frozen=True):
     def retains_by_bytes(self) -> bool:
         """Whether steps older than `retain_versions` stay while there is room."""
         return self.retain_versions is _Unset.RETAIN_VERSIONS
+
+    @property
+    def explicit_pending_share(self) -> float | None:
+        """`pending_share` if it is set, or None for the automatic limits."""
+        return None if self.pending_share is _UNSET_SHARE else self.pending_share
 
 
 NOT_SERVED: Final = "!not-served"

@@ -338,7 +338,7 @@ class Node:
             threads=self._threads,
         )
         made.rebuilds.delta_memory_bytes = storage.memory_limit
-        made.rebuilds.pending_share = None if storage.pending_share == "auto" else storage.pending_share
+        made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         self.replicas[stream] = made
         upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)

@@ -45,3 +45,13 @@ def test_unset_retention_reads_as_16_but_differs_from_an_explicit_16(tmp_path):
         found = reload(running, file)
         assert found.applied == ["storage.retain_versions"]
         assert found.config.storage.retains_by_bytes == (file is unset)
+
+
+def test_an_unset_pending_share_reads_as_before_but_differs_from_an_explicit_one(tmp_path):
+    unset, explicit = (
+        Config.parse(render({"storage": keys}), Home(tmp_path)) for keys in ({}, {"pending_share": 0.05})
+    )
+    assert "# pending_share = 0.05\n" in render({})
+    assert unset.storage.pending_share == explicit.storage.explicit_pending_share == 0.05
+    assert unset.storage.explicit_pending_share is None
+    assert reload(unset, explicit).waiting == ["storage.pending_share"]
