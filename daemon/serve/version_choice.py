@@ -64,6 +64,7 @@ class VersionChoice:
         self.least: VersionInfo | None = None
         """If the leased files are behind, the version that the engine has to reach before it serves."""
         self._has_plugin, self._old_failures = has_plugin, 0
+        self._last_served = (0, 0)
         self._starts, self._client, self._stream, self._updater = starts, client, stream, updater
         self._copy, self._tell, self._bars, self._others = copy, tell, bars, others
         self._survey = Survey("", {})
@@ -121,8 +122,8 @@ class VersionChoice:
             if not policy.will_do(backlog):
                 return None
             self.least = backlog.end
-        elif not (is_blocked and only_weights_change(backlog)):  # it serves them until the other reader has finished
-            return None
+        elif not (is_blocked and only_weights_change(backlog)) or identity(backlog.start).order < self._last_served:
+            return None  # otherwise it serves them until the other reader has finished
         return msgspec.structs.replace(backlog.start, on_demand=True)  # some nodes may have to rebuild up to it
 
     def ended(self, failure: Failure) -> None:
@@ -167,7 +168,7 @@ class VersionChoice:
             self._starts.started(self._unproven, self._survey.fingerprint, time.monotonic())
             self._unproven = None
         self._starts.served(version)
-        self._old_failures = 0
+        self._old_failures, self._last_served = 0, version.order
         if self._starts.failure is None:
             self._report(None)
         await self._copy.keep_only(version.manifest)

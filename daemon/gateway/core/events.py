@@ -439,6 +439,9 @@ class Refused(Event, frozen=True):
 
     def _apply(self, state: GatewayState, now_s: float) -> Effects:
         stream = state.streams[self.version.stream]
+        _settle(stream)
+        if stream.catches_up:  # it would never serve, and a full load may work where a delta is refused
+            return _lose(state, stream, f"the engine cannot catch up: {self.why}")
         kept = {manifest: why for manifest, why in stream.refused.items() if manifest in self.known}
         stream.refused, stream.last_refused = kept | {self.version.manifest: self.why}, (self.version, self.why)
         stream.failure = Finding(self.why, now_s)

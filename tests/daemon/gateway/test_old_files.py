@@ -15,7 +15,7 @@ from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import NotRunningError
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
-from patchswarm.daemon.gateway.update.loader import Loader
+from patchswarm.daemon.gateway.update.loader import Loader, VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
@@ -61,6 +61,17 @@ async def test_the_files_are_rebuilt_first_if_deltas_cannot_follow_the_load(idle
 async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
     await idle.miss(2)
     monkeypatch.setattr(idle.vllm.workers[1], "_commit", lambda _command: 1 / 0)
+    await idle.start()
+    await idle.serving(2)
+    assert moves(idle) == [(1, "full"), (2, "full")]
+
+
+async def test_a_refused_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
+    async def refuse(*_arguments, **_options):
+        raise VersionRefusedError("--update delta is not possible")
+
+    await idle.miss(2)
+    monkeypatch.setattr(Loader, "plan_without_files", refuse)
     await idle.start()
     await idle.serving(2)
     assert moves(idle) == [(1, "full"), (2, "full")]
