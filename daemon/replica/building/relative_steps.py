@@ -7,6 +7,7 @@ the signed element sums of both its versions, and its reader checks them.
 from __future__ import annotations
 
 import os
+import shutil
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -140,7 +141,11 @@ class RelativeSteps:
         return self._write(start, route, words, check, folder)
 
     def _fits(self, patch_bytes: int) -> bool:
-        return 2 * DECODED_PER_PATCH_BYTE * patch_bytes < self.memory_bytes and os.access(MEMORY, os.W_OK)
+        return DECODED_PER_PATCH_BYTE * patch_bytes < self._room_bytes()
+
+    def _room_bytes(self) -> int:
+        """Return the memory for the logs, and again for their delta. A container's MEMORY may be very small."""
+        return min(self.memory_bytes // 2, shutil.disk_usage(MEMORY).free // 4) if os.access(MEMORY, os.W_OK) else 0
 
     def _write(
         self,
@@ -174,6 +179,8 @@ class RelativeSteps:
                         if used_bytes + decoding.log.size_bytes > _budget_bytes(layout):
                             raise
                         raise NoSpaceError(f"the changes need over a quarter of the free space in {folder}") from None
+        if folder is MEMORY and sum(log.listed_bytes() for log in logs) > self.memory_bytes // 2:
+            raise NoSpaceError("the delta exceeds the memory limit")  # a patch's size gives only an estimate
         return RelativeDelta(layout, logs, sums, self._threads).write(folder, words, check)
 
     def _take(self, of: Opening | Transition, folder: Path, used_bytes: int) -> Decoding:
