@@ -74,7 +74,8 @@ class BlockCopier:
         self._of_joiners: dict[bytes, None] = {}  # the latest versions of the neighbors' partial copies
         self._passed_over: set[bytes] = set()
         self._has_stalled = False
-        self._probed_s, self._gained = time.monotonic(), 0  # and the blocks that have come since
+        self._timed = b""  # the key of the leader, whose blocks since `_probed_s` are counted in `_gained`
+        self._probed_s, self._gained = 0.0, 0
         self._progress_s = self._window_s = time.monotonic()
 
     # -- sources --------------------------------------------------------------------------------------------
@@ -214,6 +215,8 @@ class BlockCopier:
         reading.later_bytes = copy.layout.size
         while (blocks := copy.missing(size)) or self._runs:
             copies, leader = list(self._copies(guessing=refusals > 0)), self._leader()
+            if (key := leader.node_key if leader else b"") != self._timed:
+                self._timed, self._probed_s, self._gained = key, time.monotonic(), 0
             if blocks and leader is not None and time.monotonic() - self._probed_s > _PROBE_S:
                 await self._probe(reading, leader)
                 continue

@@ -43,8 +43,8 @@ MIN_PENDING_BYTES: Final = 1 << 20
 
 AUTO_STEPS: Final = 320
 AUTO_SHARE: Final = 1.6
-"""By default, a chain is long at this many steps or this share of the model, if the disk has room. The patches and
-the rebuild then write under 1.5% of the model for each step, if a step changes at most 1% of it."""
+"""By default, a chain is long at this many steps or this share of the model, if the disk has room. One write of
+the model then adds under 0.7% of it to each step that changes at most 1% of it."""
 
 _SPREAD: Final = 0.3
 """Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""

@@ -125,12 +125,6 @@ class TrainerNode:
         finally:
             await finish(self._leave(part))
 
-    def share_version(self, stream: str) -> bytes | None:
-        """Return the manifest digest of the version that this node's share holds, if it has one that can be read."""
-        baseline = self._baselines.get(stream)
-        states = (baseline.pending, baseline.committed) if baseline else ()
-        return next(filter(None, (self._made_by(each.attempt) for each in states if each.extents)), None)
-
     def share_pieces(self, manifest: bytes, number: int) -> list[tuple[int, bytes]]:
         """Return the verified pieces of a version's block that are here, as (offset in the block, bytes) in order.
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ..gossip.state import Gossip
+from ..ids import digest
 from ..swarm.effects import Effect, RouteReady
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState
@@ -474,9 +475,17 @@ class ChainPlanner:
         ]
 
     def _without_metadata(self, stream: str) -> list[PatchState]:
-        """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted."""
+        """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted.
+
+        Only the latest version counts, and those in which this node had a part.
+        """
+        own, latest = self.own_record(), self._gossip.head_digest(stream)
+        node = digest(own.node_key) if own else b""
         patches = [
-            each for each in self._gossip.routes(stream) if len(each.parts) > 1 and each.attempt in self._patches
+            each
+            for each in self._gossip.routes(stream)
+            if len(each.parts) > 1 and each.attempt in self._patches
+            if each.target == latest or any(part.node == node for part in each.parts)
         ]
         shortcuts = (each for each in self._gossip.routes(stream) if each.kind in (Route.FULL, Route.SKIP))
         first = max(((each.epoch, each.version) for each in shortcuts), default=(0, 0))

@@ -13,6 +13,7 @@ from ..swarm.peer import PeerState
 from ..wire.manifest import Beacon, Header, MirrorRecord, NodeRecord, Revocation, StreamRecord
 from ..wire.messages import Buckets, Headers, Inventory, Message, Object, ObjectKind, Pull, Summary
 from ..wire.signatures import object_digest
+from .first_sync import FirstSync
 from .state import Body, Gossip, Learned
 
 PULL_RETRY_S: Final = 2.0
@@ -37,7 +38,7 @@ class AntiEntropy:
     """Synchronizes one `Gossip` with all peers.
 
     `learned` is called for each new object after it is stored and forwarded, and `outdated` for each evicted body.
-    `follows` selects the streams whose bodies are pulled.
+    `follows` selects the streams whose bodies are pulled. `me` is this node's ID.
     """
 
     def __init__(
@@ -49,7 +50,9 @@ class AntiEntropy:
         outdated: Callable[[Body], None],
         follows: Callable[[str], bool],
         chance: Rng,
+        me: bytes = b"",
     ) -> None:
+        self._first = FirstSync(gossip, me)
         self.gossip = gossip
         self._peers = peers
         self._emit = emit
@@ -76,7 +79,11 @@ class AntiEntropy:
 
     def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
         """Handle one gossip message. Raises MessageError if the peer exceeds its rate limit."""
+        if isinstance(message, Buckets):
+            self._first.compared(len(self.gossip.differing(message.sums)))
         match message:
+            case Summary() | Buckets() | Inventory() if self._first.leaves_out(peer):
+                pass
             case Summary():
                 if message.digest != self.gossip.summary():
                     self._differing.add(peer.number)
@@ -121,7 +128,8 @@ class AntiEntropy:
         """Compare sets with the peers whose turn it is, and retry overdue pulls. Call about once a second."""
         self._given.clear()
         self._taken.clear()
-        ready = [peer for peer in self._peers.values() if peer.record is not None]
+        self._first.tick()
+        ready = [peer for peer in self._peers.values() if peer.record is not None and not self._first.leaves_out(peer)]
         self._turn += 1
         turns = max(1, min(COMPARED_EVERY, len(ready) // COMPARED_EACH_TURN))
         for at, peer in enumerate(ready, self._turn):
@@ -178,6 +186,7 @@ class AntiEntropy:
                 self._spread(self._sourceless.pop(data), data, peer, now_s, is_new=False)
             return
         name = object_digest(data, type(new))
+        self._first.learned()
         if not isinstance(new, Beacon):
             self._emit(Persist(kind, name, data))
         sender = peer.number if peer else -1
@@ -211,6 +220,8 @@ class AntiEntropy:
         follows = self._follows(header.stream)
         has_source = sender is None or (follows and sender.follows(header.stream))
         for peer in self._peers.values():
+            if sender is not None and self._first.leaves_out(peer):
+                continue
             if peer is not sender and peer.record and (has_source if peer.follows(header.stream) else is_new):
                 self._send(peer, Headers((data,)))
         if follows and not has_source:

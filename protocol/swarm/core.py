@@ -112,7 +112,14 @@ class Swarm:
         self.downloader.plans.is_offline = lambda node: node in self.gossip.nodes and not self.presence.is_online(node)
         self.blocks = BlockTransfer(self.gossip, self.peers, self._effects.append, settings.site)
         self._anti_entropy = AntiEntropy(
-            self.gossip, self.peers, self._effects.append, self._learned, self.downloader.outdated, self.follows, rng
+            self.gossip,
+            self.peers,
+            self._effects.append,
+            self._learned,
+            self.downloader.outdated,
+            self.follows,
+            rng,
+            self.node,
         )
         self.reports = ReportTree(self.gossip, self.peers, self._effects.append, self.node)
         self.assembling: dict[bytes, Callable[[bytes, NewChunks], None]] = {}

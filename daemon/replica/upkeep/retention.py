@@ -66,8 +66,8 @@ def rollback_chains(
 ) -> set[bytes]:
     """Return the publish IDs needed to rebuild the oldest retained version. Later ones follow from their patches.
 
-    Patches apply only forwards, so a snapshot stays until a newer one precedes every retained version. The result is
-    empty if keeping it would exceed `limits.size_bytes`.
+    Patches with several bands apply only forwards, so a snapshot stays until a newer one precedes every retained
+    version. The result is empty if keeping it would exceed `limits.size_bytes`.
     """
     doomed = {each.attempt for each in gone}
     versions = {(each.epoch, each.version): each.target for each in here if each.attempt not in doomed}

@@ -53,7 +53,7 @@ async def fleet(head, root, monkeypatch):
         for version, data in DATA.items():
             names[version] = await asyncio.to_thread(publish, data)
             await until(lambda version=version: newest(host) == version)
-        await until(lambda: trainer.node._trainer.share_version("s") == names[4])
+        await until(lambda: trainer.node._trainer.share_pieces(names[4], 0))
         # The head relayed the snapshot. Without it, the shares and the host's slot are the only copies.
         snapshot = head.driver.view.transition_to("s", names[1])
         for node in head, trainer, host:

@@ -1,0 +1,55 @@
+"""Let a new node take the fleet's signed history from its own site, and not from every peer at once."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..swarm.peer import PeerState
+from .state import Gossip
+
+LONG_HISTORY_BUCKETS: Final = 128
+"""Sets that differ in this many of their 256 buckets differ in about 180 records."""
+
+QUIET_TICKS: Final = 3
+BUSY_RECORDS: Final = 32
+"""The other sites are consulted after so many ticks in a row that each brought fewer records."""
+
+MOST_TICKS: Final = 30
+"""They are consulted after this many ticks at the latest, whatever the neighbors send."""
+
+
+class FirstSync:
+    """Decides which peers node `me` leaves out of its first comparison of sets. That happens once in its life."""
+
+    def __init__(self, gossip: Gossip, me: bytes) -> None:
+        self._gossip = gossip
+        self._me = me
+        self._site = ""
+        self._is_decided = False
+        self._ticks_left = self._quiet = self._records = 0
+
+    def compared(self, differing: int) -> None:
+        """Note in how many buckets a peer's set differs."""
+        nodes = self._gossip.nodes
+        if self._is_decided or self._me not in nodes:
+            return
+        self._is_decided, self._site = True, nodes[self._me].site
+        neighbors = (each for node, each in nodes.items() if each.site == self._site and node != self._me)
+        has_source = any((each.all_heads or each.seeding) and not each.stopped for each in neighbors)
+        if differing >= LONG_HISTORY_BUCKETS and len(self._gossip.manifests) < BUSY_RECORDS and has_source:
+            self._ticks_left = MOST_TICKS
+
+    def leaves_out(self, peer: PeerState) -> bool:
+        """Return whether the exchange with a peer has to wait. What that peer pushes is still taken."""
+        return self._ticks_left > 0 and peer.site != self._site
+
+    def learned(self) -> None:
+        """Note a new record."""
+        self._records += 1
+
+    def tick(self) -> None:
+        """Call once a second."""
+        if self._ticks_left:
+            self._quiet = 0 if self._records >= BUSY_RECORDS else self._quiet + 1
+            self._ticks_left = 0 if self._quiet >= QUIET_TICKS else self._ticks_left - 1
+        self._records = 0
