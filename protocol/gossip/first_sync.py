@@ -7,8 +7,8 @@ from typing import Final
 from ..swarm.peer import PeerState
 from .state import Gossip
 
-LONG_HISTORY_BUCKETS: Final = 128
-"""Sets that differ in this many of their 256 buckets differ in about 180 records."""
+LONG_HISTORY_BUCKETS: Final = 96
+"""Sets that differ in this many of their 256 buckets differ in about 120 headers or node records."""
 
 QUIET_TICKS: Final = 3
 BUSY_RECORDS: Final = 32
