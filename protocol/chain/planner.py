@@ -100,6 +100,7 @@ class ChainPlanner:
         self.following: dict[str, FollowedStream] = {}
         self._ticks = 0
         self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata
+        self._unread: dict[str, list[PatchState]] = {}  # `_without_metadata` of seeded streams, until the next plan
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
     def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool) -> None:
@@ -175,6 +176,7 @@ class ChainPlanner:
         """Plan a stream at the next `plan_due`, so that a burst of records causes only one plan."""
         if stream not in self.following or not self.following[stream].window:  # a long download is planned each second
             self._stale.setdefault(stream, now_s)
+        self._unread.pop(stream, None)
 
     def due_s(self) -> float:
         """Return since when a plan has been pending, or infinity."""
@@ -189,6 +191,7 @@ class ChainPlanner:
 
     def plan(self, stream: str) -> None:
         """Plan the patch chain of one stream."""
+        self._unread.pop(stream, None)
         following = self.following.get(stream)
         target = self._gossip.head_digest(stream)
         if following is None or target is None or stream in self.seeding:
@@ -365,6 +368,7 @@ class ChainPlanner:
         for following in self.following.values():
             if following.route is not None and all(each.kind is Route.STEP for each in following.route):
                 following.detour_tick = math.inf
+        self._unread.clear()
         planned = {patch.attempt for each in self.following.values() for patch in each.route or ()}
         self._unoffered = {
             attempt: self._unoffered.get(attempt, 0) + 1
@@ -460,7 +464,10 @@ class ChainPlanner:
 
     def wanted_metadata(self) -> list[PatchState]:
         """Return the patches of which only the metadata is wanted, to compare a local base or to fetch blocks."""
-        return [state for stream in self.seeding for state in self._without_metadata(stream)] + [
+        for stream in self.seeding - self._unread.keys():
+            self._unread[stream] = self._without_metadata(stream)
+        unread = (state for stream in self.seeding for state in self._unread[stream])
+        return [state for state in unread if state.missing_meta() and self._patches.get(state.attempt) is state] + [
             state
             for following in self.following.values()
             if following.metadata_first or following.metadata_of or following.partial
