@@ -416,7 +416,7 @@ class NodeService:
         except SlotGoneError as error:
             if replica.stream in self._driver.swarm.downloader.planner.seeding:
                 raise UnknownVersionError(
-                    f"this trainer node holds only its part of {replica.stream}",
+                    f"this node publishes {replica.stream} in parts, and holds no whole copy",
                     remedy="read it on a rollout host, or set keep_replica for the stream",
                 ) from None
             raise UnknownVersionError(str(error)) from None

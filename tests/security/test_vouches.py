@@ -43,7 +43,10 @@ async def report(node, result, head):
 
 async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, fleet, monkeypatch):
     token = (await run(head, "invite", "--uses", "5")).stdout.strip()
-    assert (await run(head, "vouch", "grant", token)).exit_code == 0
+    invite = decode_token(token).invite.hex()
+    for verb, name in ("grant", token), ("withdraw", invite), ("grant", invite):
+        assert (await run(head, "vouch", verb, name)).exit_code == 0
+        assert (invite in (await run(head, "vouch", "list")).stdout) == (verb == "grant")
     with monkeypatch.context() as patch:
         patch.setattr(ca, "issue", partial(ca.issue, invite=decode_token(token).invite))
         witness = await fleet("witness")

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from ...config.home import Home
-from ...errors import BadInputError
+from ...errors import BadInputError, DaemonError
 from .. import completers, console, options
 from ..connect import client_of
 from . import keys, setup
@@ -36,7 +37,8 @@ def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
     if as_json:
         console.print_json(found)
         return
-    rows = [(each, "witness") for each in found.witnesses]
+    tokens = {witness: f"the hosts of invite {invite}" for invite, witness in _invites(home).items()}
+    rows = [(each, f"witness: {tokens[each]}" if each in tokens else "witness") for each in found.witnesses]
     for each in found.vouched:
         state = "failed" if each.failed else "passed" if each.passed else "withdrawn"
         rows.append((each.key.hex(), f"check {state}"))
@@ -51,10 +53,11 @@ def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
 def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
     """Vouch for the delta checks of WITNESS, now and in future.
 
-    WITNESS is a node ID, 8 or more of its leading digits, or a join token, which stands for every host that joins with
-    it; '-' reads that from standard input. Run this on the head or another issuer, with its daemon.
+    WITNESS is a node ID, 8 or more of its leading digits, or a join token or its invite's ID, which stands for every
+    host that joins with it; '-' reads a token from standard input.
+    Run this on the head or another issuer, with its daemon.
     """
-    _change(client_of(home, socket), witness, granted=True, as_json=as_json)
+    _change(client_of(home, socket), _invites(home).get(witness, witness), granted=True, as_json=as_json)
 
 
 @vouch.command()
@@ -64,7 +67,17 @@ def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> No
 @options.socket
 def withdraw(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
     """Take back a grant and its results. The engines that relied on them check their next delta."""
-    _change(client_of(home, socket), witness, granted=False, as_json=as_json)
+    _change(client_of(home, socket), _invites(home).get(witness, witness), granted=False, as_json=as_json)
+
+
+def _invites(home: Home) -> dict[str, str]:
+    """Return the witness ID of each invite in the home, by the ID that `invite --list` shows."""
+    from ...pki import invites
+    from ...pki.issuers import invite_key_id
+
+    with suppress(OSError, DaemonError):  # the caller may have only the socket
+        return {each.id: invite_key_id(bytes.fromhex(each.id)).hex() for each in invites.listing(home.invites)}
+    return {}
 
 
 def _change(client: Client, witness: str, *, granted: bool, as_json: bool) -> None:
