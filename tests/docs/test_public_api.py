@@ -13,6 +13,7 @@ import msgspec
 import patchswarm
 from patchswarm.daemon.client.errors import PROBLEMS
 from patchswarm.daemon.client.fleet import Turn
+from patchswarm.protocol.wire.manifest import CheckResult
 
 from .markdown import ROOT, pages
 
@@ -86,7 +87,7 @@ def test_every_type_that_the_api_returns_is_public():
     found = set().union(*(classes(hint) for value in PUBLIC.values() for hint in results(value)))
     ours = {each for each in found if inspect.isclass(each) and each.__module__.startswith("patchswarm")}
     assert patchswarm.FleetGateway in ours
-    assert ours - set(PUBLIC.values()) == {Turn}, "only serve sends one, in a Registration, and no call returns it"
+    assert ours - set(PUBLIC.values()) == {Turn, CheckResult}, "gateways send them, and no public call returns them"
 
 
 def test_names_load_on_first_use():

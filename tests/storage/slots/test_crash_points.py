@@ -483,7 +483,7 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
         if bad:
             slot = slots.withdraw(slot)
             assert slots.repairer.repair(slot, bad, digests) == []
-        if slot.withdrawn:
+        if slot.withdrawn or slot.suspect:  # a finding outlasts the restart
             slots.verifier.mark_proven(slot)
         again.committed = 2
         again.check()
