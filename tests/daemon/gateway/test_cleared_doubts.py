@@ -39,6 +39,8 @@ async def start(fleet, damaged=""):
         flip(fleet, damaged)
     await fleet.serve()
     await fleet.gateway.at(1)
+    slots = fleet.replica.slots
+    await until(lambda: not any(map(slots.leases.is_leased, slots.slots())))  # the calibration reads them too
 
 
 async def step(fleet, version):
