@@ -154,11 +154,11 @@ class Snapshots:
                 _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
 
     def problem(self, retained_versions: int) -> str | None:
-        """Say if a lost base has put one of the last `retained_versions` versions beyond the reach of a rollback."""
+        """Say if a lost base may put one of the last `retained_versions` versions beyond the reach of a rollback."""
         current, newest = self._replica.current(), max(self._bases.stranded(self._lost_bases).values(), default=None)
         if current is None or newest is None or newest <= current.version - retained_versions:
             return None
-        return f"versions up to {newest} cannot be rebuilt for a rollback, because {min(self._lost_bases.values())}"
+        return f"a rollback may not reach versions up to {newest}, because {min(self._lost_bases.values())}"
 
     # -- what is due ----------------------------------------------------------------------------------------
 

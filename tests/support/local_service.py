@@ -324,6 +324,9 @@ class MemoryService:
     def ready(self, _query=None) -> Readiness:
         return Readiness(ready=not self.reasons, reasons=self.reasons)
 
+    async def sums(self, stream: str, version: int | None):
+        raise LoadInFullError(f"version {version} of {stream} has no element sums")
+
     async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float):
         """This service stages nothing."""
         self.status(stream)

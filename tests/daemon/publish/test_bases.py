@@ -8,7 +8,6 @@ import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model, write_tree
 
-from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.publish import snapshots
 from patchswarm.protocol.wire.manifest import Route
 
@@ -50,8 +49,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     assert str(root / "base") in cluster.problems()
     await cluster.publish(model(1, 3))
     assert await rolled_back(cluster, 3) == model(1, 2)
-    with pytest.raises(UnknownVersionError):
-        await rolled_back(cluster, 2)
+    assert await rolled_back(cluster, 2) == model(1, 1), "so small a step has one band, and applies backwards"
 
     (root / "moved").rename(root / "base")
     await cluster.until(lambda: cluster.problems() == "")

@@ -101,7 +101,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, root, monkeyp
     applied, apply = [], builder.VersionBuilder._apply
 
     def spy(self, route, *onto, **options):
-        applied.append([leg.version for leg in route])
+        applied.append([leg.version for each in route for leg in each.patches])
         return apply(self, route, *onto, **options)
 
     monkeypatch.setattr(builder.VersionBuilder, "_apply", spy)

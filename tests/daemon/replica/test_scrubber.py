@@ -31,7 +31,7 @@ def held_up(slots, monkeypatch):
     monkeypatch.setattr(
         slots.verifier,
         "verify_slot",
-        lambda slot, digests, threads, pace: verify(slot, digests, threads, partial(slowly, pace)),
+        lambda slot, digests, threads, pace, **more: verify(slot, digests, threads, partial(slowly, pace), **more),
     )
     return waiting, go_on
 
