@@ -305,6 +305,8 @@ class Swarm:
         if peer.number in self._dialled:
             self._dialer.worked(self._dialled[peer.number], peer.node)
         self._dialer.reachable(self._addresses_at(record.site), now_s)
+        if all(each is peer for each in self.connected()):  # it was cut off, and its neighbors have what it missed
+            self._dialer.reachable(self._addresses_at(self.downloader.site), now_s)
         duplicate = self._duplicate_of(peer)
         if duplicate is not None:
             loser = duplicate if self._wins(peer, duplicate) else peer

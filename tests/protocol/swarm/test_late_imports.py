@@ -24,3 +24,24 @@ def test_a_neighbor_that_downloads_nothing_loses_its_share():
     idle.swarm.downloader.hold_off(world.now_s + 1000)
     world.until(lambda: world.all_have(last, others), 10)
     assert world.asked_of["head"] <= 1.05 * needed, "the others split its third"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_host_that_returns_by_way_of_another_site_dials_its_neighbor_at_once(seed):
+    world = World(seed=seed)
+    head, neighbor, host = world.fleet(b=2)
+    world.run(3)
+    addresses = {each: each.address for each in (head, neighbor, host)}
+    for each in addresses:
+        each.address = None
+    for wire in list(host.wires.values()):
+        world.cut(wire)
+    for _ in range(40):
+        last = world.publish(head, chunks=2, size=2000)
+        world.run(1)
+    for each, address in addresses.items():
+        each.address = address
+    before = world.asked_of["head"]
+    world.connect(host, head, head.address)
+    world.until(lambda: host.has(last), 10)
+    assert world.asked_of["head"] - before <= before / 40, "at most one of the steps"
