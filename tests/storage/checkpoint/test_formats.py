@@ -95,7 +95,7 @@ def test_a_torch_file_with_an_unreadable_pickle_is_one_region(tmp_path, monkeypa
 @pytest.mark.parametrize("write", [write_ranks, write_gguf, write_torch])
 def test_a_keyed_layout_survives_encoding(tmp_path, monkeypatch, write):
     layout = scan(write(tmp_path, 0)).layout
-    monkeypatch.setattr(layouts, "_in_memory", {})
+    monkeypatch.setattr(layouts, "_in_memory", layouts.WeakValueDictionary())
     decoded = layouts.decode_layout(layout.encode())
     assert decoded is not layout
     assert decoded == layout
