@@ -10,6 +10,9 @@ from .state import Gossip
 LONG_HISTORY_BUCKETS: Final = 96
 """Sets that differ in this many of their 256 buckets differ in about 120 headers or node records."""
 
+_COMPARISONS: Final = 16
+"""One of a node's first comparisons must show that. Some of them may be with nodes that are as new."""
+
 QUIET_TICKS: Final = 3
 BUSY_RECORDS: Final = 32
 """The other sites are consulted after so many ticks in a row that each brought fewer records."""
@@ -25,19 +28,19 @@ class FirstSync:
         self._gossip = gossip
         self._me = me
         self._site = ""
-        self._is_decided = False
+        self._chances = _COMPARISONS
         self._ticks_left = self._quiet = self._records = 0
 
     def compared(self, differing: int) -> None:
         """Note in how many buckets a peer's set differs."""
         nodes = self._gossip.nodes
-        if self._is_decided or self._me not in nodes:
+        if not self._chances or self._me not in nodes:
             return
-        self._is_decided, self._site = True, nodes[self._me].site
+        self._chances, self._site = self._chances - 1, nodes[self._me].site
         neighbors = (each for node, each in nodes.items() if each.site == self._site and node != self._me)
         has_source = any((each.all_heads or each.seeding) and not each.stopped for each in neighbors)
         if differing >= LONG_HISTORY_BUCKETS and len(self._gossip.manifests) < BUSY_RECORDS and has_source:
-            self._ticks_left = MOST_TICKS
+            self._chances, self._ticks_left = 0, MOST_TICKS
 
     def leaves_out(self, peer: PeerState) -> bool:
         """Return whether the exchange with a peer has to wait. What that peer pushes is still taken."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -67,7 +68,7 @@ def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> No
 @options.socket
 def withdraw(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
     """Take back a grant and its results. The engines that relied on them check their next delta."""
-    _change(client_of(home, socket), _invites(home).get(witness, witness), granted=False, as_json=as_json)
+    _change(client_of(home, socket), witness, granted=False, as_json=as_json)
 
 
 def _invites(home: Home) -> dict[str, str]:
@@ -92,6 +93,8 @@ def _change(client: Client, witness: str, *, granted: bool, as_json: bool) -> No
             raise BadInputError(str(error)) from None
     else:
         known = client._ask(vouches_call()).witnesses  # noqa: SLF001
+        if re.fullmatch(r"[0-9a-f]{16}", witness) and (own := invite_key_id(bytes.fromhex(witness)).hex()) in known:
+            witness = own  # the invite itself may be gone
         known += [client.node().node, *(each.node for each in client.peers())]
         name = keys.node_id(witness, map(bytes.fromhex, known)).hex()
     client._ask(witness_call(name, granted=granted))  # noqa: SLF001

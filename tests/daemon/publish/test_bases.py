@@ -8,8 +8,10 @@ import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model, write_tree
 
+from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.publish import snapshots
 from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage.patch.replay import Replay
 
 
 @pytest.fixture
@@ -41,7 +43,7 @@ async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     assert cluster.problems() == ""
 
 
-async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root):
+async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root, monkeypatch):
     for step in (1, 2):
         await cluster.publish(model(1, step))
     (root / "base").rename(root / "moved")
@@ -49,7 +51,12 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     assert str(root / "base") in cluster.problems()
     await cluster.publish(model(1, 3))
     assert await rolled_back(cluster, 3) == model(1, 2)
-    assert await rolled_back(cluster, 2) == model(1, 1), "so small a step has one band, and applies backwards"
+    with monkeypatch.context() as patch:  # as with several bands, which so small a step never has
+        patch.setattr(Replay, "make", lambda _, extents, *__: [None] * len(extents))
+        with pytest.raises(UnknownVersionError):
+            await rolled_back(cluster, 2)
+    assert await rolled_back(cluster, 2) == model(1, 1), "a step with one band applies backwards"
+    monkeypatch.delattr(Replay, "make")
 
     (root / "moved").rename(root / "base")
     await cluster.until(lambda: cluster.problems() == "")
