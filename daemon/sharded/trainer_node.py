@@ -188,10 +188,13 @@ class TrainerNode:
         pending = baseline.pending
         # A part that neither this grant nor a manifest rules out may belong to a version that gossip has yet to bring.
         failed = pending.attempt != grant.parent_attempt and (pending.parent == grant.parent or self._lost_race(stream))
+        is_version = not failed and self._made_by(pending.attempt) is not None
 
         def prepare() -> None:
             for name in pending.chunks if failed else ():
                 self._context.store.remove(name)
+            if is_version:  # even if a rollback has followed, since other nodes ask for the share at that version
+                baseline.confirm(pending.attempt)
             baseline.rewind(grant.parent_attempt)
             (baseline.folder / _EPOCH).write_bytes(b"%d" % grant.epoch)
             if len(grant.nodes) > 1:

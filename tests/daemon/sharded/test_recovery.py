@@ -23,6 +23,7 @@ from patchswarm.daemon.pki.rotation import rotate
 from patchswarm.daemon.service.tensors import sharded_session
 from patchswarm.daemon.sharded import step_copies
 from patchswarm.daemon.sharded.part import Part
+from patchswarm.daemon.sharded.trainer_node import TrainerNode
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.shares.parent_draft import ParentDraft, Window
@@ -184,9 +185,11 @@ async def test_a_new_node_with_unpublished_weights_downloads_only_its_own_rows(r
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_shares_follow_a_rollback(run, monkeypatch, has_room):
     monkeypatch.setattr(ParentDraft, "_has_room", lambda *_: has_room)
+    monkeypatch.setattr(TrainerNode, "_tidy", lambda *_: asyncio.sleep(0))  # no node confirms its part in time
+    await run.step("Hab")
     async with AsyncClient(run.nodes["H"].config.local.socket) as client:
         await client.rollback("s", 1)
-    run.versions[3] = run.versions[1]
+    run.versions[4] = run.versions[1]
     assert await run.step("Hba" if has_room else "Hab") < 0.02
 
 
