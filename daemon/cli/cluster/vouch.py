@@ -68,7 +68,7 @@ def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> No
 @options.socket
 def withdraw(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
     """Take back a grant and its results. The engines that relied on them check their next delta."""
-    _change(client_of(home, socket), witness, granted=False, as_json=as_json)
+    _change(client_of(home, socket), _invites(home).get(witness, witness), granted=False, as_json=as_json)
 
 
 def _invites(home: Home) -> dict[str, str]:
