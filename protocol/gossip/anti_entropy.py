@@ -80,7 +80,7 @@ class AntiEntropy:
     def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
         """Handle one gossip message. Raises MessageError if the peer exceeds its rate limit."""
         if isinstance(message, Buckets):
-            self._first.compared(len(self.gossip.differing(message.sums)))
+            self._first.compared(message.sums)
         match message:
             case Summary() | Buckets() | Inventory() if self._first.leaves_out(peer):
                 pass

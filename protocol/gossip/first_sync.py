@@ -31,14 +31,15 @@ class FirstSync:
         self._chances = _COMPARISONS
         self._ticks_left = self._quiet = self._records = 0
 
-    def compared(self, differing: int) -> None:
-        """Note in how many buckets a peer's set differs."""
+    def compared(self, sums: bytes) -> None:
+        """Note the bucket sums of a peer's set."""
         nodes = self._gossip.nodes
         if not self._chances or self._me not in nodes:
             return
         self._chances, self._site = self._chances - 1, nodes[self._me].site
         neighbors = (each for node, each in nodes.items() if each.site == self._site and node != self._me)
         has_source = any((each.all_heads or each.seeding) and not each.stopped for each in neighbors)
+        differing = len(self._gossip.differing(sums))
         if differing >= LONG_HISTORY_BUCKETS and len(self._gossip.manifests) < BUSY_RECORDS and has_source:
             self._chances, self._ticks_left = 0, MOST_TICKS
 
