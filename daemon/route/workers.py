@@ -140,6 +140,12 @@ class Gateway:
         return self.listed or self.is_kept
 
     @property
+    def is_suspect(self) -> bool:
+        """Whether another server may be taking over an address that has led to it."""
+        is_failing = self.is_used and self.direct in self.paths and self.direct not in self.working
+        return self.was_identified and (self.is_displaced or is_failing or self.vanished_s > -math.inf)
+
+    @property
     def worker(self) -> Worker | None:
         """The best path. It has a tunnel only after its own address has failed."""
         return next((each for each in self.paths if each in self.working), next(reversed(self.paths), None))
@@ -302,9 +308,8 @@ class WorkerSelector:
         """A gateway of an earlier release takes any stream's requests, so only its ID gives it away."""
         started = []
         for gateway in self._gateways.values():
-            is_suspect = gateway.was_identified and (gateway.is_displaced or gateway.vanished_s > -math.inf)
             is_due = now_s >= gateway.lookup_due_s
-            if is_due or (is_suspect and now_s >= gateway.looked_up_s + _SUSPECT_S):
+            if is_due or (gateway.is_suspect and now_s >= gateway.looked_up_s + _SUSPECT_S):
                 gateway.lookup_due_s = gateway.looked_up_s = math.inf
                 gateway.lookup = asyncio.create_task(self._look_up(gateway, is_shared=urls[gateway.url] > 1))
                 started += [gateway.lookup] if is_due else []
@@ -332,6 +337,8 @@ class WorkerSelector:
                 gateway.is_displaced = not gateway.is_identified and (
                     gateway.was_identified or (is_private and bool(answer))
                 )
+            elif gateway.was_identified and direct not in gateway.working:
+                gateway.is_displaced = True  # it may have died before `select` saw it pass a check
             if gateway.is_doubtful or gateway.is_displaced:
                 again_s = _RESOLVE_AGAIN_S
                 gateway.problem = "another gateway answers at its address" if answer else gateway.problem

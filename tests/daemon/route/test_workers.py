@@ -133,6 +133,21 @@ async def test_a_server_that_takes_over_an_address_is_dropped_although_it_passes
     assert await settle(chooser, clock, owner) == {9000}
 
 
+@pytest.mark.parametrize("online", [True, False])
+async def test_an_address_that_falls_silent_before_it_passed_a_check_must_be_identified_again(clock, online):
+    owner = host(2, url="http://192.168.1.2:9000")
+    answers = [id_of(2, owner.gateways[0].url)]
+    chooser = identifying(answers)
+    await settle(chooser, clock, owner, works=lambda _: False, rounds=1)
+    answers.insert(0, None)
+    await settle(chooser, clock, replace(owner, online=online), works=lambda _: False, rounds=3)
+    answers[0] = "ab" * 8
+    for _ in range(3):
+        assert await settle(chooser, clock, replace(owner, online=online), rounds=1) == set()
+    answers.pop(0)
+    assert await settle(chooser, clock, owner) == {9000}
+
+
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
 async def test_a_gateway_that_listens_on_a_wildcard_is_recognized_at_its_hosts_address(clock, wildcard):
     chooser = identifying([id_of(2, f"http://{wildcard}:9000")])
