@@ -103,18 +103,22 @@ class Listener:
 
     async def run(self) -> None:
         """Accept until cancelled; then every connection it accepted is closed too."""
-        loop = asyncio.get_running_loop()
         with self._listening:
+            self._listening.setblocking(False)
             async with asyncio.TaskGroup() as tasks:
                 while True:
-                    try:
-                        accepted, _ = await loop.sock_accept(self._listening)
+                    try:  # not `sock_accept`, which drops a connection that arrives together with the cancellation
+                        accepted, _ = self._listening.accept()
+                    except BlockingIOError:
+                        await _readable(self._listening)
+                        continue
                     except OSError as error:
                         # Out of descriptors, or the peer was gone already: neither ends the listener.
                         _log.warning("accept failed", reason=str(error))
                         await asyncio.sleep(0.1)
                         continue
                     tasks.create_task(self._serve(accepted))
+                    await asyncio.sleep(0)  # a task that is cancelled before its start would not close the connection
 
     async def _serve(self, accepted: socket.socket) -> None:
         try:
@@ -144,8 +148,7 @@ class Listener:
             accepted.close()
 
 
-async def _peek(connection: socket.socket) -> int:
-    """Return the first byte without consuming it. Raises EOFError if it is absent or starts no known protocol."""
+async def _readable(connection: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(connection, readable.set)
@@ -153,6 +156,11 @@ async def _peek(connection: socket.socket) -> int:
         await readable.wait()
     finally:
         loop.remove_reader(connection)
+
+
+async def _peek(connection: socket.socket) -> int:
+    """Return the first byte without consuming it. Raises EOFError if it is absent or starts no known protocol."""
+    await _readable(connection)
     first = connection.recv(1, socket.MSG_PEEK)
     if not first:
         raise EOFError("closed before the first byte")

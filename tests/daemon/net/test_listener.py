@@ -185,6 +185,21 @@ async def test_stopping_closes_unauthenticated_connections(tmp_path):
     writer.close()
 
 
+@pytest.mark.parametrize("turns", range(5))
+async def test_a_connection_that_arrives_as_the_listener_stops_is_closed(tmp_path, monkeypatch, turns):
+    port, accepted, accept = Port(make_head(tmp_path / "head")), [], socket.socket.accept
+    monkeypatch.setattr(socket.socket, "accept", lambda self: accepted.append(accept(self)) or accepted[-1])
+    task = asyncio.create_task(Listener(port.listening, port.head.identity.server_tls(), port.control, port.lane).run())
+    await asyncio.sleep(0)
+    with socket.create_connection(("127.0.0.1", port.head.port)):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+    assert accepted or turns < 4
+    assert all(connection.fileno() == -1 for connection, _ in accepted)
+
+
 def test_a_port_that_is_taken_is_named():
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
