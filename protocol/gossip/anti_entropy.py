@@ -53,6 +53,7 @@ class AntiEntropy:
         me: bytes = b"",
     ) -> None:
         self._first = FirstSync(gossip, me)
+        self.is_receiving_history = self._first.is_receiving_history
         self.gossip = gossip
         self._peers = peers
         self._emit = emit
@@ -186,7 +187,7 @@ class AntiEntropy:
                 self._spread(self._sourceless.pop(data), data, peer, now_s, is_new=False)
             return
         name = object_digest(data, type(new))
-        self._first.learned()
+        self._first.learned(new, is_from_peer=peer is not None)
         if not isinstance(new, Beacon):
             self._emit(Persist(kind, name, data))
         sender = peer.number if peer else -1

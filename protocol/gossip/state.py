@@ -69,6 +69,7 @@ class Gossip(NodeTable):
         self._headers: dict[str, dict[bytes, Header]] = {}
         self._held: dict[tuple[str, int], int] = {}  # headers of each epoch of a stream
         self._announced: dict[bytes, Header] = {}
+        self._rivals: dict[bytes, set[Header]] = {}  # a body's other headers: any key can name any digest
         self._bodies: dict[bytes, tuple[ObjectKind, bytes]] = {}
         self._newest: dict[str, dict[int, Header]] = {}  # stream -> epoch -> its newest manifest header
         self._heads: dict[str, bytes] = {}  # stream -> digest of the newest manifest whose body is here
@@ -119,8 +120,14 @@ class Gossip(NodeTable):
         """Headers whose body is not here yet."""
         return (header for name, header in self._announced.items() if name not in self._bodies)
 
+    def lacks_records(self, stream: str) -> bool:
+        """Whether a manifest or a patch record of `stream` has a header here but no body yet."""
+        return any(each.stream == stream and each.subject is not Subject.OPENING for each in self.lacking())
+
     def lacks_opening(self, stream: str, version: tuple[int, int]) -> bool:
         """Whether a publish announcement for this (epoch, version) has a header here but no body yet."""
+        if (head := self.head(stream)) is not None and version < (head.epoch, head.version):
+            return False  # such announcements are not kept
         return any(
             header.subject is Subject.OPENING
             and (header.epoch, header.version) == version
@@ -341,12 +348,23 @@ class Gossip(NodeTable):
         self._add(name, ObjectKind.HEADER, data)
         headers[name] = header
         self._held[header.stream, header.epoch] = held + 1
-        self._announced[header.digest] = header
+        self._announce(header, first=self._is_current(header) and header.digest not in self._bodies)
         best = newest.get(header.epoch)
         if header.subject is Subject.MANIFEST and (best is None or header.version > best.version):
             newest[header.epoch] = header
             self._prune(header.stream)
         return header
+
+    def _is_current(self, header: Header) -> bool:
+        return header.epoch == self.streams[header.stream].epoch
+
+    def _announce(self, header: Header, *, first: bool) -> None:
+        """Note a body's header. With `first`, it stands for the body from now on."""
+        known = self._announced.setdefault(header.digest, header)
+        if known != header:
+            self._announced[header.digest], other = (header, known) if first else (known, header)
+            self._rivals.setdefault(header.digest, set()).add(other)
+            self._rivals[header.digest].discard(self._announced[header.digest])
 
     def _learn_body(self, kind: ObjectKind, data: bytes) -> Body | None:
         subject, struct = _BODY_OF[kind]
@@ -354,13 +372,14 @@ class Gossip(NodeTable):
         header = self._announced.get(name)
         if header is None or name in self._bodies:
             return None
-        body: Body = verify(data, struct, self._publishers[header.stream, header.epoch])
-        if header.subject is not subject or (body.stream, body.epoch, body.version) != (
-            header.stream,
-            header.epoch,
-            header.version,
-        ):
-            raise MessageError(f"header and body of {short(name)} do not agree")
+        body: Body = peek(data, struct)
+        own = Header(subject, body.stream, body.epoch, body.version, name)
+        if own != header and own not in self._rivals.get(name, ()):
+            if header.stream == body.stream and self._is_current(header) and header.epoch >= body.epoch:
+                raise MessageError(f"header and body of {short(name)} do not agree")
+            return None  # another key has named this digest, which is not the sender's fault
+        verify(data, struct, self._publishers[body.stream, body.epoch])
+        self._announce(own, first=True)
         self._bodies[name] = (kind, data)
         match body:
             case Opening():
@@ -394,10 +413,18 @@ class Gossip(NodeTable):
             if not self._held[stream, header.epoch]:
                 del self._held[stream, header.epoch]
             self._remove(name)
+            rivals = self._rivals.pop(header.digest, set())
+            rivals.discard(header)
             if self._announced.get(header.digest) == header:
                 del self._announced[header.digest]
                 if self._bodies.pop(header.digest, None) is not None:
                     self._drop_body(stream, header.digest)
+                if rivals:
+                    heir = max(rivals, key=lambda each: (each.epoch, each.stream, each.version, each.subject))
+                    self._announced[header.digest] = heir
+                    rivals.remove(heir)
+            if rivals:
+                self._rivals[header.digest] = rivals
 
     def _drop_body(self, stream: str, name: bytes) -> None:
         opening, manifest = self.openings.pop(name, None), self.manifests.pop(name, None)

@@ -499,6 +499,10 @@ class Swarm:
         elif self.follows(value.stream):
             self.downloader.learned(value, self._now_s)
 
+    def is_receiving_history(self, stream: str) -> bool:
+        """Return whether peers are still sending old records. These come in any order, so chains have gaps."""
+        return self._anti_entropy.is_receiving_history(stream)
+
     def connected(self) -> Iterable[PeerState]:
         """Return the peers that have sent their Hello."""
         return (peer for peer in self.peers.values() if peer.record is not None)

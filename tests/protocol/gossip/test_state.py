@@ -6,7 +6,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.versions import Publisher, header, key_of, membership, node_record, raw
+from support.versions import Publisher, body, header, key_of, membership, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
 from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY, AntiEntropy
@@ -528,3 +528,21 @@ def test_a_body_asked_for_before_it_is_here_is_sent_when_it_comes():
     assert node.sent() == []
     node.spread._take(node.links[0], *made.end()[2], 0.0)
     assert [message.data for message in node.sent()] == [made.end()[2][1]]
+
+
+@pytest.mark.parametrize("signer", ["retired", "the same, retired", "another stream's"])
+@pytest.mark.parametrize("order", ["fhb", "hfb", "hbf", "fbhb", "fhdb", "hfdb", "fhbd"])
+def test_a_false_header_does_not_take_over_a_manifest(signer, order):
+    """The letters stand for the false header, the true header, the body, and the drop of the false header."""
+    old, new, other = Publisher(epoch=1), Publisher(epoch=2), Publisher(stream="other")
+    maker, liar = old if signer.startswith("the same") else new, other if signer.startswith("another") else old
+    gossip, made = Gossip(raw(new.ca)), maker.version(1000, node=bytes(32))
+    false, later = (
+        (ObjectKind.HEADER, sign(Header(Subject.MANIFEST, liar.stream, 1, number, name), liar.key))
+        for number, name in ((1, made.digest), (1500, bytes(32)))
+    )
+    records = {"f": false, "h": header(made.manifest, maker.key), "b": body(made.manifest, maker.key), "d": later}
+    for each in (old.record(), new.record(), other.record(), *map(records.get, order)):
+        gossip.learn(*each)
+    assert gossip.head(new.stream) == made.manifest
+    assert gossip.announced(made.digest).version == 1000
