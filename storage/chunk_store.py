@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import threading
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -42,6 +43,9 @@ meanwhile, comes as a damaged chunk, and is asked for again.)"""
 
 TRUST_S: Final = 30.0
 """A chunk is read and sent without hashing for this long after it was written or hashed."""
+
+IDLE_S: Final = 2 * TRUST_S
+"""A chunk that is sent to peers is read at least this often."""
 
 AT_HAND_BYTES: Final = 256 * 1024 * 1024
 """So much of what was last written or read is in memory still, where the system keeps it for files."""
@@ -70,6 +74,7 @@ class ChunkStore:
         self._sent_from_s: dict[bytes, float] = {}
         self._at_hand: OrderedDict[bytes, int] = OrderedDict()  # the last used comes last
         self._at_hand_bytes = 0
+        self._used_s: OrderedDict[bytes, float] = OrderedDict()  # those that may be cached, in the same order
         self._spares: list[tuple[str, int]] = []
         self._spare_bytes = 0
         self._total_bytes = 0
@@ -248,6 +253,17 @@ class ChunkStore:
         while spare := self._take_spare():
             remove_file(self._files, spare)
 
+    def drop_idle_pages(self) -> None:
+        """Take the chunks that were not used for IDLE_S out of the page cache."""
+        with self._lock:
+            since_s = time.monotonic() - IDLE_S
+            idle = list(itertools.takewhile(lambda name: self._used_s[name] < since_s, self._used_s))
+            for name in idle:
+                del self._used_s[name]
+        for name in idle:
+            with suppress(OSError), open(self._path(name), "rb", buffering=0) as file:  # noqa: PTH123
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
     def names(self) -> list[bytes]:
         """Names of all chunks here."""
         with self._lock:
@@ -359,6 +375,7 @@ class ChunkStore:
     def _forget(self, name: bytes) -> None:
         self._hashed_s.pop(name, None)
         self._sent_from_s.pop(name, None)
+        self._used_s.pop(name, None)
         self._at_hand_bytes -= self._at_hand.pop(name, 0)
         self._total_bytes -= self._sizes.pop(name, 0)
 
@@ -372,6 +389,8 @@ class ChunkStore:
         return ChunkMissingError(f"chunk {short(name)} was deleted from {self._path(name)}: fetch it again")
 
     def _used(self, name: bytes, size: int) -> None:
+        self._used_s[name] = time.monotonic()
+        self._used_s.move_to_end(name)
         self._at_hand_bytes += size - self._at_hand.pop(name, 0)
         self._at_hand[name] = size
         while self._at_hand_bytes > AT_HAND_BYTES:

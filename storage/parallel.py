@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import TypeVar
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 
 def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> None:
@@ -34,3 +35,10 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
         drain(firsts[:1])
         for other in others:
             other.result()
+
+
+def in_threads(work: Callable[[T], R], items: Sequence[T], threads: int) -> list[R]:
+    """Do what `for_each` does, and return the results in the order of the items."""
+    results: dict[int, R] = {}
+    for_each(lambda number: results.setdefault(number, work(items[number])), range(len(items)), threads)
+    return [results[number] for number in range(len(items))]

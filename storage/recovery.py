@@ -149,7 +149,7 @@ def _slot_states(files: Files, slot_dir: Path) -> Iterator[SlotState]:
     if not exists(files, slot_dir):
         return
     for stream in files.entries(slot_dir):
-        if stream.is_folder:
+        if stream.is_folder or (slot_dir / stream.name).is_dir():  # a link leads to slots in RAM
             for entry in files.entries(slot_dir / stream.name):
                 with suppress(FileNotFoundError, NotADirectoryError, SlotStateError, HomeError):
                     state = read_state(files, slot_dir / stream.name / entry.name)

@@ -21,6 +21,7 @@ from ...protocol.wire.messages import ObjectKind
 from ..config import schema
 from ..config.home import FORMAT, RESTORED, TOKENS, WATCH, Home, write_private
 from ..config.schema import Config
+from ..config.sizing import is_on_volume
 from ..config.toml import load_tables, read_text, to_toml
 from ..errors import BadInputError, reason
 from ..pki.identity import Identity, load_for_start, write_token
@@ -82,7 +83,8 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
             write_private(home.root / name, data)
         if any(changes.values()):
             _change_config(home, changes)
-        Config.load(home)
+        if Config.load(home).storage.baseline == "auto" and is_on_volume(home.root):
+            _change_config(home, {"storage": {"baseline": "slot_dir"}})
         own = Identity.load(home)
         if own.issuing is None:
             own.check_valid(dt.datetime.now(dt.UTC))

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ...protocol.wire.messages import ObjectKind
+from ...storage.ram_folder import RamFolder
 from ...storage.slots.disk.root import HOME_KEY, home_of
 from ..client.client import Client
 from ..client.errors import LocalError
@@ -131,4 +132,5 @@ def _delete_state(home: Home, own: Identity, config: Config) -> None:
     emptied += [folder for folder in (slot_dir, *slot_dir.parents) if home.root in folder.parents]
     for folder in emptied:
         with contextlib.suppress(OSError):
+            RamFolder(folder).free()
             folder.rmdir()

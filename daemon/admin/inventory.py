@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ...storage.ram_folder import RamFolder
 from ...storage.slots.disk.root import MARKER_NAME
 from ...storage.slots.disk.state import STATE_NAME
 from ..config.home import RESTORED, SERVE, TOKENS, WATCH
@@ -122,8 +123,9 @@ class Inventory:
 
 
 def delete(paths: Iterable[Path]) -> None:
-    """Delete files and directories, without following symlinks. Raises OSError."""
+    """Delete files and directories, without following symlinks other than to a `RamFolder`. Raises OSError."""
     for path in paths:
+        RamFolder(path).free()
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, onerror=_unless_gone)
         else:

@@ -177,12 +177,13 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     def open_delta(
-        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False
+        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False, mapped: bool = False
     ) -> AbstractAsyncContextManager[OpenDelta]:
         """What changes from one version to another, the current one for None, as long as the context lasts.
 
         Raises UnknownVersionError when `start` is not held here or `end` is not to be had from it, and storage's
-        LoadInFullError, also if a doubt other than `after_doubts` covers `start`.
+        LoadInFullError, also if a doubt other than `after_doubts` covers `start`. With `mapped`, a relative delta may
+        be a `mapped_delta`.
         """
         ...
 

@@ -8,6 +8,7 @@ a timeout.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import select
 import threading
@@ -73,8 +74,11 @@ class FileSender:
         connection = request.get_extra_info("socket")
         if connection is None or connection.family != AF_UNIX:
             return False
-        try:  # a duplicate would be writable, and other readers rely on the same file
-            readable = os.open(f"/proc/self/fd/{file}", os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            if fcntl.fcntl(file, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+                readable = os.dup(file)  # it shares the lock that keeps a delta's memory from being reused
+            else:  # other readers rely on the same file
+                readable = os.open(f"/proc/self/fd/{file}", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             return False
 

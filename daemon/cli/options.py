@@ -171,7 +171,7 @@ slot_dir = click.option(
     "--slot-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Directory for checkpoints; for large models, use RAM (/dev/shm/NAME) unless they are rebuilt on demand.  "
+    help="Directory for checkpoints. A host that rebuilds a large model at each step should use /dev/shm/NAME.  "
     "[default: 'slots' in the home]",
 )
 rebuild = click.option(

@@ -110,7 +110,7 @@ class AsyncConnection:
         asking = asyncio.create_task(self.ask(dataclasses.replace(ask, wait_s=None, rebuilds="")))
         try:
             while not (await asyncio.wait([asking], timeout=self._timeout_s))[0]:
-                if (await self.ask(calls.status(ask.rebuilds))).files is None and not asking.done():
+                if not calls.may_write_files(await self.ask(calls.status(ask.rebuilds))) and not asking.done():
                     raise ConnectionLostError(f"{self._address}: the daemon did not answer for {self._timeout_s} s")
             return asking.result()
         finally:

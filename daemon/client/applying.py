@@ -211,7 +211,10 @@ def _resolve(
     """
     from ...protocol.codec.decode.stepping import stepped  # brings numba
 
-    body, kinds = np.empty_like(delta.body), dict(zip(delta, delta.columns.kinds.tolist(), strict=True))
+    sizes = (array.nbytes for write in writes for array in (write.changed.indices, write.changed.values))
+    places = itertools.accumulate((size + -size % 8 for size in sizes), initial=0)  # the delta's own body may have gaps
+    writes = [replace(w, changed=replace(w.changed, indices_at=next(places), values_at=next(places))) for w in writes]
+    body, kinds = np.empty(next(places), np.uint8), dict(zip(delta, delta.columns.kinds.tolist(), strict=True))
 
     def view(array: NDArray[Any], at: int) -> NDArray[Any]:
         return body[at : at + array.nbytes].view(array.dtype)

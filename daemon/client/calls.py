@@ -40,6 +40,7 @@ from .schemas import (
     RenewRequest,
     RollbackRequest,
     StreamList,
+    StreamState,
     StreamStatus,
     TensorList,
     TensorSums,
@@ -68,7 +69,7 @@ class ApiCall(Generic[T]):
     wait_s: float | None = 0.0
     """How much longer than usual the daemon may take; None: as long as it wants."""
     rebuilds: str = ""
-    """A stream whose files the daemon may rebuild first. The call waits for as long as its status has `files`."""
+    """A stream whose files the daemon may rebuild first. The call waits for as long as it `may_write_files`."""
 
     def __post_init__(self) -> None:
         for name, value in (*self.query.items(), *(msgspec.structs.asdict(self.body) if self.body else {}).items()):
@@ -81,8 +82,8 @@ class ApiCall(Generic[T]):
     def exchange(self, address: DaemonAddress, usual_s: float) -> AbstractContextManager[HTTPResponse]:
         """Send the request from this thread. Raises what `DaemonAddress.exchange` raises."""
 
-        def is_on_demand() -> bool:
-            return status(self.rebuilds).ask(address, usual_s).files is not None
+        def is_working() -> bool:
+            return may_write_files(status(self.rebuilds).ask(address, usual_s))
 
         return address.exchange(
             self.method,
@@ -90,13 +91,18 @@ class ApiCall(Generic[T]):
             query=self.query,
             body=self.body,
             timeout_s=self.timeout_s(usual_s),
-            is_working=is_on_demand if self.rebuilds else None,
+            is_working=is_working if self.rebuilds else None,
         )
 
     def ask(self, address: DaemonAddress, usual_s: float) -> T:
         """Send the request from this thread, and return the answer."""
         with self.exchange(address, usual_s) as response:
             return decode(response.read() or b"{}", self.answer)
+
+
+def may_write_files(stream: StreamStatus) -> bool:
+    """Return whether a reader may have to wait for a pass over the whole model."""
+    return stream.files is not None or stream.state is StreamState.PUBLISHING
 
 
 def streams() -> ApiCall[StreamList]:

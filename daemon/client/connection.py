@@ -24,6 +24,8 @@ from .text import check_text
 
 DESCRIPTOR: Final = "Patchswarm-Descriptor"
 """In a request, this header asks for a file's descriptor instead of its bytes. In a response, it announces one."""
+ANY_FORM: Final = "2"
+"""The value with which a request also accepts a `mapped_delta`."""
 _CONNECT_S: Final = 5.0
 
 T = TypeVar("T")
@@ -106,7 +108,7 @@ class DaemonAddress:
         data = None if body is None else msgspec.json.encode(body)
         headers = self.headers if data is None else {**self.headers, "Content-Type": "application/json", **job_header()}
         if descriptors is not None:
-            headers = {**headers, DESCRIPTOR: "1"}
+            headers = {**headers, DESCRIPTOR: ANY_FORM}
         connection = self._connect(descriptors)
         try:
             if connection.sock is not None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import os
+import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from math import prod
 from typing import Any, Final, TypeVar
 
@@ -13,15 +15,22 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol import mapped_delta
 from ...protocol.dtypes import BITS, SAFETENSORS_DTYPES, WIDTHS, Kind
 from ...protocol.safetensors import LENGTH_BYTES, HeaderError, Place, decode_header, header_length
+from ...storage.parallel import for_each
 from .errors import ConnectionLostError, LocalError
 
 FORMAT: Final = "patchswarm delta 1"
 RELATIVE_FORMAT: Final = "patchswarm relative delta 1"
 
+MAX_READER_THREADS: Final = 8
+"""A host has about so many cores for each rank."""
+THREAD_CHANGES: Final = 1 << 19
+"""The fewest changes that are worth a thread."""
+
 _INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
-_CHECKED: Final = 1 << 18
+_CHECKED: Final = 1 << 20
 _KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
 
 T = TypeVar("T")
@@ -71,10 +80,61 @@ class Changed:
         return prod(self.shape) * SAFETENSORS_DTYPES[self.dtype].bits // 8
 
 
+class Tensors:
+    """All tensors of a version. Deltas share this object while those stay the same, so results can be kept with it."""
+
+    def __init__(self, encoded: bytes) -> None:
+        self.listed = msgspec.msgpack.decode(encoded, type=mapped_delta.Tensors)
+        self.widths, self.limits = _pairs(map(cache(_width_and_count), (each for _, each in self.listed)))
+
+
+_tensors: Final = lru_cache(maxsize=1)(Tensors)
+
+
 class Delta(Mapping[str, Changed]):
     """Maps the names of changed tensors to their changes. Raises LocalError if `raw` is not a valid delta."""
 
+    body: NDArray[np.uint8]
+    """(n,) uint8: the indices and values, each aligned. A relative delta may have other bytes between them."""
+    formats: dict[str, tuple[str, tuple[int, ...]]]
+    """The safetensors dtype and the shape of each changed tensor."""
+    relative: bool
+    """Whether it has steps instead of values."""
+
     def __init__(self, raw: NDArray[np.uint8]) -> None:
+        self.size_bytes = raw.size
+        """Its size as a safetensors file."""
+        self.numbering: tuple[Tensors, NDArray[np.int64]] | None = None
+        """All tensors of the version and the numbers of the changed ones, if the daemon has listed them."""
+        is_mapped = raw[: len(mapped_delta.MAGIC)].tobytes() == mapped_delta.MAGIC
+        try:
+            columns, limits = self._read_mapped(raw) if is_mapped else self._read_file(raw)
+        except OverflowError:
+            raise LocalError("the daemon sent a delta with an impossibly large shape or offset") from None
+        self._check(columns, limits)
+        self.columns = columns
+        """For code that handles all tensors at once. It is not part of the public interface."""
+
+    def _read_mapped(self, raw: NDArray[np.uint8]) -> tuple[_Columns, NDArray[np.int64]]:
+        """Return the columns of a `mapped_delta`, and how many elements each changed tensor has."""
+        try:
+            _, at, size = mapped_delta.PREFIX.unpack_from(raw.data)
+            header = msgspec.msgpack.decode(raw[at : at + size].data, type=mapped_delta.Header)
+            rows = np.frombuffer(header.rows, "<i8").reshape(-1, len(mapped_delta.COLUMNS)).T.copy()
+            numbers, counts, indices_at, index_widths, values_at, kinds, *sums = rows
+            tensors = _tensors(header.tensors)
+            self.formats = dict(map(tensors.listed.__getitem__, numbers.tolist()))
+        except (struct.error, msgspec.DecodeError, ValueError, IndexError) as error:
+            raise LocalError(f"the daemon sent a delta whose header does not decode ({error})") from None
+        if len(self.formats) != numbers.size:
+            raise LocalError("the daemon sent a delta that lists a tensor twice")
+        self._words, self.size_bytes, self.relative = header.words, header.size_bytes, True
+        self.body, self.numbering = raw[:at], (tensors, numbers)
+        places = indices_at, index_widths, values_at, tensors.widths[numbers]
+        return _Columns(counts, *places, kinds, *(each.view(np.uint64) for each in sums)), tensors.limits[numbers]
+
+    def _read_file(self, raw: NDArray[np.uint8]) -> tuple[_Columns, NDArray[np.int64]]:
+        """Do the same for a safetensors file."""
         try:
             start = LENGTH_BYTES + header_length(raw[:LENGTH_BYTES].tobytes(), raw.size)
             entries, metadata = decode_header(np.ascontiguousarray(raw[LENGTH_BYTES:start]).data, Place)
@@ -82,47 +142,48 @@ class Delta(Mapping[str, Changed]):
             raise LocalError(f"the daemon sent a delta that {error}", remedy="try again") from None
         self._words = _decoded(metadata or b"{}", dict[str, str])
         self.relative = self._words.get("format") == RELATIVE_FORMAT
-        """Whether it has steps instead of values."""
         if self._words.get("format") != FORMAT and not self.relative:
             raise LocalError(f"the daemon sent {self._words.get('format', 'something')!r}, not a {FORMAT!r}")
         self.body = raw[start:]
-        """(n,) uint8: everything behind the header, the widest entries first."""
         self.formats = _decoded(self._words.get("tensors", "{}").encode(), dict[str, tuple[str, tuple[int, ...]]])
-        """The safetensors dtype and the shape of each changed tensor."""
-        self.columns = self._read(entries)
-        """For code that handles all tensors at once. It is not part of the public interface."""
-
-    def _read(self, entries: dict[str, Place]) -> _Columns:
-        """Check all tensors together: a delta can have 100,000 of them, with a few changes each."""
         absent = Place()
         indices = [entries.get(f"{name}.indices", absent) for name in self.formats]
         values = [entries.get(f"{name}.values", absent) for name in self.formats]
-        try:
-            value_widths, limits = _pairs(map(cache(_width_and_count), self.formats.values()))
-            indices_at, indices_end = _pairs(entry.data_offsets for entry in indices)
-            values_at, values_end = _pairs(entry.data_offsets for entry in values)
-        except OverflowError:
-            raise LocalError("the daemon sent a delta with an impossibly large shape or offset") from None
+        value_widths, limits = _pairs(map(cache(_width_and_count), self.formats.values()))
+        indices_at, indices_end = _pairs(entry.data_offsets for entry in indices)
+        values_at, values_end = _pairs(entry.data_offsets for entry in values)
         self._require((indices_end != -1) & (values_end != -1) & (value_widths > 0), "without indices or values")
         index_widths = np.array([_INDEX_WIDTHS.get(entry.dtype, 0) for entry in indices], np.int64)
         self._require(index_widths > 0, "with invalid indices")
-        for first, end, widths in (indices_at, indices_end, index_widths), (values_at, values_end, value_widths):
-            inside = (first >= 0) & (first <= end) & (end <= self.body.size)
-            self._require(inside & ((first | end) & (widths - 1) == 0), "with invalid offsets")
+        self._check_places(indices_at, indices_end, index_widths)
+        self._check_places(values_at, values_end, value_widths)
         counts = (indices_end - indices_at) // index_widths
-        valid = counts * value_widths == values_end - values_at
+        self._require(counts * value_widths == values_end - values_at, "with invalid indices")
+        kinds = self._column("kinds", ">u1").astype(np.int64)
+        sums = (self._column(key, ">u8").astype(np.uint64) for key in ("from_sums", "to_sums"))
+        return _Columns(counts, indices_at, index_widths, values_at, value_widths, kinds, *sums), limits
+
+    def _check(self, columns: _Columns, limits: NDArray[np.int64]) -> None:
+        """Check all tensors together: a delta can have 100,000 of them, with a few changes each."""
+        counts, index_widths, value_widths = columns.counts, columns.index_widths, columns.value_widths
+        valid = ((index_widths == 4) | (index_widths == 8)) & (counts >= 0) & (counts <= self.body.size)
+        self._require(valid & (value_widths > 0), "with invalid indices")
+        for first, widths in (columns.indices_at, index_widths), (columns.values_at, value_widths):
+            self._check_places(first, first + counts * widths, widths)
         for width in _INDEX_WIDTHS.values():
             if (rows := np.flatnonzero((index_widths == width) & (counts > 0))).size:
                 numbers = self.body[: self.body.size // width * width].view(f"<i{width}")
-                first, end = indices_at[rows] // width, indices_end[rows] // width
-                valid[rows] &= (numbers[first] >= 0) & (numbers[end - 1] < limits[rows]) & _rise(numbers, first, end)
+                first = columns.indices_at[rows] // width
+                end = first + counts[rows]
+                valid[rows] = _rise(numbers, first, end) & (numbers[first] >= 0) & (numbers[end - 1] < limits[rows])
         self._require(valid, "with invalid indices")
-        kinds = self._column("kinds", ">u1").astype(np.int64)
         if self.relative:
-            self._require(kinds < len(Kind), "with an unknown kind")
-            self._require(_KIND_BITS[kinds] <= 8 * value_widths, "with too wide a kind")
-        sums = (self._column(key, ">u8").astype(np.uint64) for key in ("from_sums", "to_sums"))
-        return _Columns(counts, indices_at, index_widths, values_at, value_widths, kinds, *sums)
+            self._require((columns.kinds >= 0) & (columns.kinds < len(Kind)), "with an unknown kind")
+            self._require(_KIND_BITS[columns.kinds] <= 8 * value_widths, "with too wide a kind")
+
+    def _check_places(self, first: NDArray[np.int64], end: NDArray[np.int64], widths: NDArray[np.int64]) -> None:
+        inside = (first >= 0) & (first <= end) & (end <= self.body.size)
+        self._require(inside & ((first | end) & (widths - 1) == 0), "with invalid offsets")
 
     def _column(self, key: str, dtype: str) -> NDArray[Any]:
         """Read a relative delta's hexadecimal numbers, one for each changed tensor."""
@@ -194,6 +255,11 @@ class Delta(Mapping[str, Changed]):
         return int(self.columns.counts.sum())
 
 
+def reader_threads(changes: int) -> int:
+    """Return how many threads a reader uses for so many changes."""
+    return max(1, min(MAX_READER_THREADS, len(os.sched_getaffinity(0)), changes // THREAD_CHANGES))
+
+
 def buffer_for(size_bytes: int | None) -> NDArray[np.uint8]:
     """Memory for a delta of this size, aligned. Raises LocalError when the daemon did not say the size."""
     if size_bytes is None:
@@ -225,11 +291,17 @@ def _pairs(pairs: Iterable[tuple[int, int]]) -> tuple[NDArray[np.int64], NDArray
 
 def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64]) -> NDArray[np.bool_]:
     """Return whether the numbers rise strictly within each range."""
-    falls, stop = [], int(end.max())
-    for at in range(int(first.min()), stop, _CHECKED):
-        part = numbers[at : min(at + _CHECKED + 1, stop)]
-        falls.append(np.flatnonzero(part[1:] <= part[:-1]) + at + 1)
-    places = np.concatenate(falls)
+    starts, stops, falls = np.sort(first), np.sort(end), []
+    gaps = np.flatnonzero(starts[1:] > stops[:-1] + 1)  # one number may be padding
+    runs = zip(starts[np.r_[0, gaps + 1]].tolist(), stops[np.r_[gaps, -1]].tolist(), strict=True)
+
+    def look(piece: slice) -> None:
+        part = numbers[piece]
+        falls.append((part[1:] <= part[:-1]).nonzero()[0] + (piece.start + 1))
+
+    pieces = (slice(at, min(at + _CHECKED + 1, stop)) for start, stop in runs for at in range(start, stop, _CHECKED))
+    for_each(look, pieces, reader_threads(int((end - first).sum())))
+    places = np.sort(np.concatenate(falls))
     rising: NDArray[np.bool_] = places.searchsorted(first, "right") == places.searchsorted(end)
     return rising
 

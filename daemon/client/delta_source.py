@@ -41,8 +41,9 @@ def fetch_delta(
     if mapped is None:
         with request() as answer:
             return _copied(answer, max_bytes)
-    _check_size(len(mapped), max_bytes)
-    return Delta(np.frombuffer(mapped, np.uint8))
+    delta = Delta(np.frombuffer(mapped, np.uint8))
+    _check_size(delta.size_bytes, max_bytes)
+    return delta
 
 
 def _mapped(descriptors: list[int]) -> mmap.mmap | None:

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 class _UnreadableSlotError(StorageFailedError, OSError):
     """A file of the leased version cannot be opened or mapped."""
 
-    remedy = "give this process read access to the daemon's slot_dir, under the same path as the daemon sees it"
+    remedy = (
+        "give this process read access to the daemon's slot_dir, under the same path as the daemon sees it; "
+        'on a head, also share /dev/shm or set storage.baseline = "slot_dir"'
+    )
     exit = Exit.HOME
 
 

@@ -32,7 +32,8 @@ def _changes_in(delta: LoggedDelta, tile: int) -> list[Change]:
     index_width, width = tiles.table.widths[:, number].tolist()
     indices, values = np.empty(end - first, f"i{index_width}"), np.empty(end - first, f"u{width}")
     count = np.empty(1, np.int64)
-    delta._list(slice(tile, tile + 1), np.array([(address_of(indices), address_of(values))]), count)  # noqa: SLF001
+    rows = tiles.rows[tile : tile + 1]
+    delta._list(rows, np.array([(address_of(indices), address_of(values))]), count)  # noqa: SLF001
     return [Change(number, indices[: count[0]], values[: count[0]])]
 
 

@@ -47,11 +47,13 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86400)]
 class _Unset(IntEnum):
     """Defaults that programs read as numbers, but that differ from the same number in the file."""
 
-    RETAIN_VERSIONS = 16
+    RETAIN_VERSIONS = ANCHOR_EVERY = 16
 
 
 _UNSET_SHARE: Final = float("0.05")
 """Such a default for `pending_share`. Only its identity tells it from the same number in the file."""
+
+_UNSET_MEMORY: Final = Size(512 * 1024 * 1024)
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -141,7 +143,13 @@ class Storage(Section, frozen=True):
         msgspec.Meta(ge=1, le=4),
         _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place."),
     ] = 2
-    memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
+    memory_limit: Annotated[
+        Size,
+        _doc(
+            "Memory limit for chunks and patches in flight. Unless this key is set, each of a stream's two relative "
+            "deltas may take up to 1/16 of the model's size."
+        ),
+    ] = _UNSET_MEMORY
     retain_versions: Annotated[
         Count,
         _doc(
@@ -194,11 +202,24 @@ class Storage(Section, frozen=True):
             "up to 2% of the model or 10 GiB, and a larger step is handed out whole."
         ),
     ] = Size(0)
+    baseline: Annotated[
+        Literal["auto", "slot_dir", "standby"],
+        _doc(
+            "The copy that a publish compares with. 'auto', which init sets, keeps one, in RAM if it fits and "
+            "slot_dir is the default. 'slot_dir' keeps one, and a trainer node's share, always in slot_dir. "
+            "'standby' keeps the head's copies as on any host."
+        ),
+    ] = "standby"
 
     @property
     def retains_by_bytes(self) -> bool:
         """Whether steps older than `retain_versions` stay while there is room."""
         return self.retain_versions is _Unset.RETAIN_VERSIONS
+
+    @property
+    def limits_memory(self) -> bool:
+        """Whether `memory_limit` is set, so that it also holds for a large model's deltas."""
+        return self.memory_limit is not _UNSET_MEMORY
 
     @property
     def explicit_pending_share(self) -> float | None:
@@ -240,8 +261,11 @@ class Stream(Section, frozen=True):
     anchor_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: versions between cumulative patches, which speed up catching up; 0 for never."),
-    ] = 16
+        _doc(
+            "On the head: versions between cumulative patches, which speed up catching up; 0 for never. Unless this "
+            "key is set, they are made only if some host can use them."
+        ),
+    ] = _Unset.ANCHOR_EVERY
     full_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
@@ -257,6 +281,11 @@ class Stream(Section, frozen=True):
             "'auto' picks whichever reaches the hosts sooner, and 1 while a host that rebuilds on demand follows."
         ),
     ] = "auto"
+
+    @property
+    def always_anchors(self) -> bool:
+        """Whether cumulative patches are made even if no host can use them."""
+        return self.anchor_every is not _Unset.ANCHOR_EVERY
 
 
 class Local(Section, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from ...storage.files import Files
@@ -29,6 +30,13 @@ def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool,
 def is_on_disk(slot_dir: Path, files: Files | None = None) -> bool:
     """Return whether a slot directory, which need not exist yet, lies on a disk and not in RAM."""
     return not (files or Files()).is_in_memory(_existing(slot_dir))
+
+
+def is_on_volume(home: Path) -> bool:
+    """Return whether other containers, which have a /dev/shm of their own, may share this home."""
+    marks = Path("/.dockerenv"), Path("/run/.containerenv")
+    is_container = "KUBERNETES_SERVICE_HOST" in os.environ or any(each.exists() for each in marks)
+    return is_container and _existing(home).stat().st_dev != Path("/").stat().st_dev
 
 
 def _existing(path: Path) -> Path:

@@ -11,6 +11,7 @@ import math
 import time
 from collections import Counter, deque
 from dataclasses import dataclass, replace
+from itertools import islice, takewhile
 from math import prod
 from typing import Any, Final
 
@@ -18,7 +19,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ..client.delta import Delta
+from ...storage.parallel import for_each, in_threads
+from ..client.delta import Delta, reader_threads
 from ..client.schemas import TensorSums
 from .checkpoint import MappedCheckpoint
 from .checks import comparison
@@ -129,7 +131,8 @@ class Stepping:
         self._entry[table.tensor[rows]] = entries
         self._signed = np.zeros(len(table.tensors), np.uint64)
         self._signed[table.tensor[rows]] = (delta.columns.end_sums - delta.columns.start_sums)[entries]
-        self._unread, self._read = deque(relative.readback.batches(delta)), deque[Batch]()
+        self._threads = reader_threads(int(delta.columns.counts[entries].sum()))
+        self._unread, self._read = deque(relative.readback.batches(delta, self._threads)), list[Batch]()
         self._moved, self._before_cursor = np.zeros(len(table.placements), np.uint64), 0
         fed, sizes = self._entry[relative.feeds & (self._entry >= 0)], np.zeros(len(delta), np.int64)
         sizes[fed] = -(-(delta.columns.counts * delta.columns.value_widths)[fed] // 8) * 8
@@ -144,19 +147,23 @@ class Stepping:
         """Read old values for a slice of time."""
         until_s = time.monotonic() + READ_S
         while self._unread:
-            self._unread[0].read()
-            self._read.append(self._unread.popleft())
+            some = list(takewhile(lambda each: each.is_on_host, islice(self._unread, self._threads)))
+            for_each(Batch.read, some := some or [self._unread[0]], self._threads)
+            self._read += [self._unread.popleft() for _ in some]
             if time.monotonic() >= until_s:
                 break
 
     def compute(self) -> bool:
         """Compute the new values of all that was read. Return whether the `writes` are complete."""
-        while self._read:
-            batch = self._read.popleft()
-            old = batch.old()
-            new, moved = batch.move(old)
+
+        def move(batch: Batch) -> tuple[NDArray[Any], NDArray[Any], Sums, list[Elements]]:
+            new, moved = batch.move(old := batch.old())
+            return old, new, moved, batch.writes(new)
+
+        read, self._read = self._read, []
+        for batch, (old, new, moved, writes) in zip(read, in_threads(move, read, self._threads), strict=True):
             self._moved[batch.rows] += moved
-            self.writes += batch.writes(new)
+            self.writes += writes
             self._split_at_cursor(batch, old)
             self._watch(batch, new)
             self._feed(batch, new)

@@ -30,7 +30,7 @@ from .checks.delta_check import DeltaCheck, derived_tensors, is_scratch, stale_m
 from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
-from .placement.parameter_patcher import Elements, WeightMap
+from .placement.parameter_patcher import Elements, WeightMap, write_all
 from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
@@ -575,8 +575,7 @@ class Worker(ABC):
 
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
-            write: Callable[[Elements], str | None] = Elements.write_and_compare if staged.movement else Elements.write
-            lost: list[str | None] = [write(elements) for elements in staged.writes]
+            lost = write_all(staged.writes, compare=staged.movement is not None)
         sample = staged.sample
         if reload:
             resample = weights.sample

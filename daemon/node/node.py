@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from ...protocol.codec.chunk import CodecOptions
-from ...protocol.errors import SealError
+from ...protocol.errors import ProtocolError, SealError
 from ...protocol.ids import short
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
 from ...protocol.wire.encryption import index_entries
@@ -28,6 +28,7 @@ from ...storage.checkpoint.sigbus import outlive_cut_files
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
+from ...storage.ram_folder import free_orphans
 from ...storage.recovery import open_catalog
 from ...storage.slots.disk.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ...storage.slots.manager import StreamSlots
@@ -35,7 +36,7 @@ from ...storage.space import Space
 from ..api.auth import Right
 from ..api.server import LocalConfig, serve_local
 from ..config.home import RESTORED, Home, read_token
-from ..config.schema import NOT_SERVED, Config, Local, Stream
+from ..config.schema import NOT_SERVED, Config, Local, Storage, Stream
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
@@ -49,6 +50,8 @@ from ..net.listener import bind
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.publish_right import PublishRight
+from ..publish.baseline import BaselinePlacement
+from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
 from ..publish.publisher import Publisher
@@ -115,6 +118,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
                 leases_lost=rebuilt.leases_lost,
             )
         _tell(slot_dir)
+        free_orphans()
         node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
         node.service.kernel_warnings = kernels.warnings
 
@@ -175,7 +179,14 @@ class Node:
         self._context = context
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
-        self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
+        is_default = slot_dir.path == chunks.parent / Storage().slot_dir and not slot_dir.in_memory
+        may_use_ram = is_default and config.storage.baseline != "slot_dir"
+        baselines = BaselinePlacement(
+            self.driver,
+            may_use_ram=may_use_ram and config.storage.baseline == "auto",
+            is_on_disk=not slot_dir.in_memory,
+        )
+        self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish, baselines)
         relay = BlockRelay(
             BlockReader(self.replicas).read, self.replicas, self.driver, config.storage.memory_limit // 4
         )
@@ -231,6 +242,7 @@ class Node:
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
+        self._trainer.may_use_ram = may_use_ram
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
         remote_head = None
         if right := PublishRight.load(identity.keys):
@@ -324,6 +336,8 @@ class Node:
         )
         slots.leases.hash_on_read = storage.verify == "on_read"
         slots.on_demand = self.driver.on_demand
+        if self._is_head and storage.baseline != "standby":
+            slots.prefer_one()
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None
@@ -337,15 +351,18 @@ class Node:
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
         )
-        made.rebuilds.delta_memory_bytes = storage.memory_limit
+        made.steps.grows_with_model = not storage.limits_memory
         made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         self.replicas[stream] = made
+        for each in self.replicas.values():
+            each.steps.memory_bytes = storage.memory_limit // len(self.replicas)
         upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)
         self.upkeeps[stream] = upkeep
         made.start()
         jobs = [
             made.run(),
+            made.ahead.run(),
             upkeep.run(),
             self._chores.tending(made),
             self._witness.follow(made),
@@ -363,6 +380,7 @@ class Node:
                 partial(self._space.reserve, self._chunks, what=f"a snapshot of {stream}"),
             )
             self._anchors[stream] = anchors
+            upkeep.bases = Bases(self._context, made, options).copies
             jobs.append(anchors.run())
         self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
         self.service.stream_appeared()
@@ -393,7 +411,11 @@ class Node:
         return stream in self._anchors and await self._anchors[stream].give_way()
 
     async def _before_publish(self, stream: str) -> None:
-        await wait_for_parent(self.driver, self.replica(stream), self._catalog)
+        has_base = False
+        if stream in self._anchors:
+            with contextlib.suppress(StorageError, ProtocolError, OSError):  # its own task reports that
+                has_base = await self._anchors[stream].recover_from_base()
+        await wait_for_parent(self.driver, self.replica(stream), self._catalog, has_base=has_base)
         if stream in self._anchors:
             await self._anchors[stream].before_publish()
 

@@ -16,14 +16,19 @@ from ...protocol.ids import digest
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.catalog.database import Catalog
-from ...storage.checkpoint.base import verify_base
+from ...storage.checkpoint.base import BaseSource, verify_base
 from ...storage.errors import BaseDiffersError, StorageError
+from ...storage.files import Files
 from ..config.schema import Stream
+from ..replica.copies import Copy
 from ..replica.replica import Replica
 from .context import PublishContext
 
 _INTACT: Final = b"+"
 _ALTERED: Final = b"-"
+
+_Files = tuple[bytes, Path, bytes]
+"""A base's manifest digest, directory and stamp."""
 
 
 def base_setting(manifest: bytes) -> str:
@@ -59,6 +64,10 @@ class Bases:
         self._replica = replica
         self._configured = options.base
         self._layouts: dict[bytes, Layout] = {}
+        self._lent: _Files | None = None
+        self._checking = asyncio.Lock()
+        self._hashed: set[_Files] = set()  # since the replica last had a slot
+        self._reported: object = None
 
     def any(self) -> bool:
         """Return whether the stream has a base."""
@@ -107,24 +116,100 @@ class Bases:
                 lost[manifest] = f"its base {directory} was deleted or changed; put it back if you need them"
         return usable, lost
 
+    async def lend(self) -> None:
+        """Make a base the replica's local base, for only as long as it has no slot, as after a power cut.
+
+        Raises StorageError, ProtocolError and OSError.
+        """
+        replica = self._replica
+        if await self._needed() != self._lent:
+            async with replica.exclusive():
+                await self._lend(await self._needed())
+        if replica.slots.slots():
+            self._hashed.clear()
+            if replica.failures.last is self._reported:
+                replica.failures.last = None
+
+    async def _lend(self, files: _Files | None) -> None:
+        replica, base = self._replica, self._replica.base
+        if self._lent and base.source:
+            base.source.close()
+            base.source = self._lent = None
+        try:
+            if files:
+                base.source, self._lent = await self._open(files), files
+        except (StorageError, OSError) as error:
+            replica.failures.report_postponed(str(error))
+            self._reported = replica.failures.last
+            raise
+        finally:
+            replica.versions.advertise()
+            replica.schedule.wake()
+
+    async def _needed(self) -> _Files | None:
+        """Return the base from which a replica without a version should start."""
+        replica, swarm = self._replica, self._context.driver.swarm
+        planner = swarm.downloader.planner
+        has_version = replica.slots.slots() if self._lent else replica.versions.held()
+        if has_version or replica.stream in planner.seeding:
+            return None
+        usable, _ = await self.check()
+        latest = swarm.gossip.head_digest(replica.stream)
+        if not usable or latest is None or replica.stream not in planner.following:
+            return None
+        route = planner.obtainable_chain(replica.stream, frozenset(usable), latest)
+        if route is None or (start := route[0].source if route else latest) not in usable:
+            return None
+        return start, usable[start], await asyncio.to_thread(_stamp, usable[start], self._layouts[start])
+
+    async def _open(self, files: _Files) -> BaseSource:
+        """Open exactly the files that were hashed. Raises StorageError and OSError."""
+        (manifest, directory, stamp), layout = files, self._layouts[files[0]]
+        try:
+            await self._hash(files)
+        except BaseDiffersError:
+            await asyncio.to_thread(self._context.catalog.put, _verdict_setting(manifest), b"")  # `check` looks again
+            raise
+        source = await asyncio.to_thread(BaseSource, directory, layout, manifest, Files())
+        if await asyncio.to_thread(_stamp, directory, layout) != stamp:
+            source.close()
+            raise StorageError(f"the base {directory} changed while it was being checked")
+        return source
+
+    async def _hash(self, files: _Files) -> None:
+        """Compare a base with its signed digests. Raises StorageError and OSError."""
+        (manifest, directory, _), replica = files, self._replica
+        if files in self._hashed:
+            return
+        if (digests := await replica.metadata.digests_of(manifest)) is None:
+            raise StorageError(f"the digest table of the base {directory} is not stored")
+        layout, threads = self._layouts[manifest], self._context.threads
+        replica.base.being_hashed += 1
+        try:
+            await asyncio.to_thread(lambda: verify_base(directory, layout, digests, manifest, threads).close())
+        finally:
+            replica.base.being_hashed -= 1
+        if not replica.slots.slots():
+            self._hashed.add(files)
+
+    async def copies(self) -> list[Copy]:
+        """Return the intact bases as copies to make blocks from."""
+        usable, _ = await self.check()
+        return [Copy.of_files(manifest, directory, self._layouts[manifest]) for manifest, directory in usable.items()]
+
     async def _is_intact(self, manifest: bytes, directory: Path, layout: Layout) -> bool:
         catalog, key = self._context.catalog, _verdict_setting(manifest)
-        if not (stamp := await asyncio.to_thread(_stamp, directory, layout)):
-            return False
-        if (known := await asyncio.to_thread(catalog.get, key)) and known[:-1] == stamp:
-            return known.endswith(_INTACT)
-        if (digests := await self._replica.metadata.digests_of(manifest)) is None:
-            return False
-
-        def verify() -> bool:
-            try:
-                verify_base(directory, layout, digests, manifest, self._context.threads).close()
-            except BaseDiffersError:
-                catalog.put(key, stamp + _ALTERED)
+        async with self._checking:
+            if not (stamp := await asyncio.to_thread(_stamp, directory, layout)):
                 return False
+            if (known := await asyncio.to_thread(catalog.get, key)) and known[:-1] == stamp:
+                return known.endswith(_INTACT)
+            verdict = _INTACT
+            try:
+                await self._hash((manifest, directory, stamp))
+            except BaseDiffersError:
+                verdict = _ALTERED
             except (StorageError, OSError):  # it may be readable again later
                 return False
-            catalog.put(key, stamp + _INTACT)
-            return True
-
-        return await asyncio.to_thread(verify)
+            await asyncio.to_thread(catalog.put, key, stamp + verdict)
+            return verdict == _INTACT

@@ -23,9 +23,10 @@ from ..config.home import TOKENS
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..pki.identity import Identity
 from ..replica.replica import Replica
+from .baseline import BaselinePlacement
 from .bases import remember_base
 from .context import PublishContext, signed
-from .restore_guard import wait_for_peers
+from .restore_guard import wait_for_metadata, wait_for_peers
 from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
 _FIRST_VERSION: Final = 1
@@ -59,7 +60,9 @@ class Publisher:
         replica: Callable[[str], Replica],
         make_way: Callable[[str], Awaitable[bool]],
         before_publish: Callable[[str], Awaitable[None]] | None = None,
+        baselines: BaselinePlacement | None = None,
     ) -> None:
+        self._baselines = baselines
         self._before_publish = before_publish
         self._identity = identity
         self._context = context
@@ -103,6 +106,8 @@ class Publisher:
                     await replica.gate.verified()
                     if self._before_publish is not None:
                         await self._before_publish(stream)
+                    if self._baselines is not None:
+                        await self._baselines.settle(replica, source.layout.size, is_base=register_only)
                     async with replica.building_lock:
                         parent = self._parent(stream, replica)
                         checks, sums = self._noted(stream, parent)
@@ -144,6 +149,7 @@ class Publisher:
         """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
         check_stream_name(stream)
         await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
+        await wait_for_metadata(self._context.driver.swarm, stream)
         if self._context.driver.renewal.is_copied:
             raise RefusedError(
                 "another daemon runs with the keys of this node, from a copy of its home, so their versions could "
@@ -239,7 +245,8 @@ class Publisher:
         head = self._context.driver.swarm.gossip.head(stream)
         mark = self._context.mark(stream)
         record = self._context.driver.swarm.gossip.streams.get(stream)
-        reached = max((each.epoch for each in (mark, head) if each is not None), default=0)
+        announced = self._context.driver.swarm.gossip.head_header(stream)  # a restored head may lack its manifest
+        reached = max((each.epoch for each in (mark, announced) if each is not None), default=0)
         if self._context.driver.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
             return self._first_of_epoch(stream, asked)
         if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
@@ -247,7 +254,7 @@ class Publisher:
                 f"version {mark.version} of {stream} was committed here, but its manifest is missing "
                 "(was the catalog rebuilt?): connect this node to a peer that has it, then publish again"
             )
-        newest = head.version if head else _FIRST_VERSION - 1
+        newest = announced.version if announced else _FIRST_VERSION - 1
         if newest >= _LAST_VERSION:
             raise RefusedError(
                 f"stream {stream} has reached version {newest}, the maximum: unless you published it, "
@@ -255,7 +262,7 @@ class Publisher:
             )
         if asked is None:
             return newest + 1
-        if head is not None and asked <= newest:
+        if announced is not None and asked <= newest:
             raise NotRisingError(
                 f"version {asked} of {stream} is not above the latest, {newest}: give a higher one, or none to "
                 f"get {newest + 1}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from pathlib import Path
 from typing import Final
@@ -11,7 +12,8 @@ import msgspec
 import structlog
 
 from ...protocol.gossip.dialer import LAST_RETRY_S
-from ...protocol.sharding.bootstrap_chain import hosted_versions
+from ...protocol.sharding.bootstrap_chain import hosted_versions, needed_chain
+from ...protocol.swarm.availability import DOUBT_S
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog
 from ...storage.files import Files
@@ -29,6 +31,8 @@ WAIT_S: Final = LAST_RETRY_S + 1
 """Every running host dials again within this time."""
 _COPIES: Final = 3
 """A head needs room for so many models to make a step from nothing: the parent, its snapshot and the new version."""
+_METADATA_STALL_S: Final = DOUBT_S + 2
+"""Within this time, a peer that has failed once is asked again."""
 _POLL_S: Final = 0.1
 _BACKUP_KEY: Final = "restored backup"
 
@@ -60,8 +64,11 @@ def is_catching_up(swarm: Swarm, home: Path, started_s: float) -> bool:
         needs_peer = marker.stat().st_size > 0
     except FileNotFoundError:
         return False
+    followed = swarm.downloader.planner.following
+    if any(map(swarm.is_receiving_history, followed)):
+        return True
     if any(now_s - link.since_s >= SYNC_S for link in links):
-        return False
+        return now_s < started_s + WAIT_S and any(map(swarm.gossip.lacks_records, followed))
     return needs_peer or bool(links) or now_s < started_s + WAIT_S
 
 
@@ -82,14 +89,33 @@ async def wait_for_peers(swarm: Swarm, home: Path) -> None:
         marker.unlink(missing_ok=True)
 
 
-async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog) -> None:
-    """Delay an ordinary publish while a head that was restored, or only seeds, gets the latest version."""
+async def wait_for_metadata(swarm: Swarm, stream: str) -> None:
+    """Delay a publish while a seeding head gets back metadata that new hosts need. Its loss would cost a snapshot."""
+    planner, patches = swarm.downloader.planner, swarm.downloader.inventory.patches
+    if stream not in planner.seeding or not any(state.stream == stream for state in planner.wanted_metadata()):
+        return
+    chain = needed_chain(swarm.gossip, swarm.presence, stream)
+    states = [patches[each.attempt] for each in chain if each.parts[1:] and each.attempt in patches]
+    least, deadline_s = math.inf, math.inf
+    while time.monotonic() < deadline_s:
+        unloaded = sum(not state.is_evicted and state.named != state.expected() for state in states)
+        if not (left := unloaded + sum(state.missing_meta().bit_count() for state in states)):
+            return
+        if left < least:
+            least, deadline_s = left, time.monotonic() + _METADATA_STALL_S
+        await asyncio.sleep(_POLL_S)
+
+
+async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog, *, has_base: bool) -> None:
+    """Delay an ordinary publish while a head gets the latest version: after a restore, a reboot or only seeding."""
     swarm, stream = driver.swarm, replica.stream
     latest = swarm.gossip.head(stream)
     if latest is None or replica.slots.find(swarm.gossip.head_digest(stream) or b"") is not None:
         return
     if stream not in swarm.downloader.planner.seeding:
-        if Backup.of(catalog) is not None:
+        if (replica.slots.prefers_one or has_base) and replica.slots.mark.saved and not replica.slots.slots():
+            await _download_parent(driver, replica, for_absent_hosts=True)  # as after a reboot
+        elif Backup.of(catalog) is not None:
             await _download_parent(driver, replica)
     elif await asyncio.to_thread(Files().free_bytes, replica.slots.directory.parent) >= _COPIES * latest.size:
         driver.set_seeding(stream, seeding=False)
@@ -100,15 +126,15 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
             driver.set_seeding(stream, seeding=True)  # the role ends only if the publish succeeds
 
 
-async def _download_parent(driver: SwarmDriver, replica: Replica) -> None:
+async def _download_parent(driver: SwarmDriver, replica: Replica, *, for_absent_hosts: bool = False) -> None:
     swarm, stream = driver.swarm, replica.stream
-    seen, deadline_s = (0, 0), time.monotonic() + STALL_S
+    seen, deadline_s, earlier = (0, 0), time.monotonic() + STALL_S, replica.failures.last
     while (latest := swarm.gossip.head_digest(stream)) and replica.slots.find(latest) is None:
-        if not hosted_versions(swarm.presence, stream):  # nobody would gain from a step
+        if not (for_absent_hosts or hosted_versions(swarm.presence, stream)):  # nobody would gain from a step
             return
         fetched = (driver.view.fetching(stream) or seen)[:2]
         is_building = replica.building_lock.locked() or replica.schedule.rebuilding is not None
-        if replica.failures.last is None and (fetched != seen or is_building):
+        if replica.failures.last in (None, earlier) and (fetched != seen or is_building):
             seen, deadline_s = fetched, time.monotonic() + STALL_S
         elif time.monotonic() > deadline_s:
             _log.warning("publishing a snapshot, because the latest version does not arrive here", stream=stream)

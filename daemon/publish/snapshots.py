@@ -1,9 +1,9 @@
 """Encode snapshots and cumulative patches in the background, so that late joiners have a short chain.
 
-The work pins the slots it reads, and the head node also keeps the last cumulative patch's target pinned ("frozen") as
-the source of the next. A publish that finds no free slot first gets the frozen one. If that is not enough, it waits for
-a running snapshot, which would otherwise never finish under constant publishing. It cancels a cumulative patch once,
-and waits for the retry. Work that a publish is not expected to wait for runs at the lowest priority.
+The work pins the slot that it reads. The first version of a cumulative patch is a base, or is made from that slot and
+the steps. A publish that finds no free slot waits for a running snapshot, which would otherwise never finish under
+constant publishing. It cancels a cumulative patch once, and waits for the retry. Work that a publish is not expected to
+wait for runs at the lowest priority.
 """
 
 from __future__ import annotations
@@ -22,13 +22,20 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import Anchor, due_anchors, due_renewals, registered_bases, size_of
+from ...protocol.chain.snapshot_policy import (
+    Anchor,
+    cumulative_start,
+    due_anchors,
+    due_renewals,
+    registered_bases,
+    size_of,
+)
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest, short
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.manifest import Opening, OpeningPart, Route, Transition, TransitionPart
 from ...storage.checkpoint.base import BaseSource
-from ...storage.errors import BaseDiffersError, SlotGoneError, StorageError
+from ...storage.errors import BaseDiffersError, StorageError
 from ...storage.files import Files
 from ...storage.patch.encoder import DiffResult, DiffStoppedError, PatchEncoder, StoredChunk
 from ...storage.patch.sources import HeldSlot, Parent
@@ -37,11 +44,13 @@ from ...storage.space import Reservation
 from ..config.schema import Stream
 from ..replica.building.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
+from ..replica.upkeep.retention import STEPS_SHARE
 from ..runtime.threads import finish
 from .announcement import Announcer
 from .bases import Bases
 from .chunk_sizing import plan_sizes
 from .context import PublishContext
+from .earlier_version import MAX_THREADS, EarlierVersion
 from .lost_metadata import LostMetadata
 
 _log: Final = structlog.get_logger(__name__)
@@ -98,7 +107,8 @@ class Snapshots:
         self._options = options
         self._is_busy = is_busy
         self._reserve = reserve
-        self._frozen: Slot | None = None
+        self._saved: Slot | None = None  # pinned until it has a snapshot
+        self._tried = 0, 0  # the last version to which a cumulative patch was made from the steps, or failed
         self._lost: set[bytes] = set()  # bases whose files are not where they were
         self._metadata = LostMetadata(context, replica.slots)
         self._bases = Bases(context, replica, options)
@@ -108,10 +118,11 @@ class Snapshots:
         self._was_cancelled = False
         self._chain_lost_s: float | None = None
         self._checks: dict[bytes, bytes] = {}
-        """The block checksums of the bases and of the frozen version, by manifest. They verify faster than digests."""
+        """The block checksums of the bases and of the last target, by manifest. They verify faster than digests."""
 
     async def run(self) -> None:
         """Make what is due after each commit, until cancelled."""
+        await finish(asyncio.to_thread(self._drop_frozen))
         while True:
             changed = self._replica.versions.changes()
             wait_s = None
@@ -122,22 +133,31 @@ class Snapshots:
                     if not self._is_busy():
                         await self._replace_lost_base()
             except DiffStoppedError:
-                self._was_cancelled, wait_s = True, BUSY_S
+                self._was_cancelled, self._tried, wait_s = True, (0, 0), BUSY_S
                 _log.info("cumulative patch postponed for a publish", stream=self._replica.stream)
             except (StorageError, ProtocolError, OSError) as error:
                 _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
                 wait_s = RETRY_S
             await _within(changed, wait_s)
 
+    def _drop_frozen(self) -> None:
+        """Free the third slot in which releases up to 0.3.0 kept the start of the next cumulative patch."""
+        slots = self._replica.slots
+        with contextlib.suppress(StorageError, OSError):  # the next start tries again
+            frozen = slots.find(self._context.catalog.get(f"anchor/{slots.stream}") or b"")
+            if frozen and (current := slots.current()) and frozen.order < current.order and len(slots.slots()) > 2:
+                slots.inventory.drop(frozen)
+
+    async def recover_from_base(self) -> bool:
+        """Do `Bases.lend`, and return whether the head has no slot but an intact base."""
+        await self._bases.lend()
+        return not self._replica.slots.slots() and bool((await self._bases.check())[0])
+
     async def give_way(self) -> bool:
         """Release one pin for a publish that found no free slot. Returns False if nothing is pinned here."""
         work = self._working
-        if self._frozen is not None and (work is None or work.anchor.source != self._frozen.manifest):
-            self._replica.slots.inventory.unpin(self._frozen)
-            self._frozen = None
-            return True
         if work is None:
-            return False
+            return self._release_saved()
         if work.anchor.kind is Route.FULL or self._was_cancelled:
             _log.info("publish waits for a snapshot", stream=self._replica.stream, kind=work.anchor.kind.name.lower())
         else:
@@ -146,12 +166,30 @@ class Snapshots:
         return True
 
     async def before_publish(self) -> None:
-        """Save the only slot's version from being overwritten if its base is gone, so that it can be rolled back to."""
-        if self._replica.slots.count == 1:
-            try:
+        """Save a version from being overwritten if its base is gone, so that it can be rolled back to.
+
+        A cumulative patch that would make the publish copy the model is cancelled, once.
+        """
+        work = self._working
+        if work and work.anchor.kind is Route.SKIP and self._replica.slots.keeps_one and not self._was_cancelled:
+            await self.give_way()
+        try:
+            if self._replica.slots.count == 1:
                 await self._replace_lost_base()
-            except (StorageError, ProtocolError, OSError) as error:  # the new version matters more
-                _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
+            elif self._saved is None and self._bases.any():
+                _, self._lost_bases = await self._bases.check()
+                if (slot := self._oldest_stranded()) is not None:
+                    self._replica.slots.inventory.pin(slot)
+                    self._saved = slot
+        except (StorageError, ProtocolError, OSError) as error:  # the new version matters more
+            _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
+
+    def _release_saved(self) -> bool:
+        saved, self._saved = self._saved, None
+        if saved is not None:
+            self._replica.slots.inventory.unpin(saved)
+            self._replica.schedule.slot_freed()
+        return saved is not None
 
     def problem(self, retained_versions: int) -> str | None:
         """Say if a lost base may put one of the last `retained_versions` versions beyond the reach of a rollback."""
@@ -165,6 +203,7 @@ class Snapshots:
     async def _look(self) -> bool:
         """Make what is due. False when it has to wait for a publish or for peers."""
         replica = self._replica
+        await self._bases.lend()
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()
         if current is None or self._is_busy():
@@ -177,25 +216,25 @@ class Snapshots:
         routes = self._context.driver.view.entry_patches(replica.stream)
         for base in due_renewals(current.order, routes):
             self._renew(base, current)
-        self._freeze(current)
-        frozen = (self._frozen.manifest, self._frozen.version) if self._frozen else None
+        held = self._held_by_users()
+        has_users = held is None or not held.isdisjoint((b"", *registered_bases(routes)))
         due = due_anchors(
             current.manifest,
             current.version,
             routes,
-            frozen=frozen,
+            frozen=self._next_start(current, held),
+            spare_bytes=0 if has_users else int(STEPS_SHARE * current.layout.size),
             anchor_every=self._options.anchor_every,
             full_every=self._options.full_every,
         )
         snapshot = Anchor(Route.FULL, b"")
         if self._is_chain_lost(current, routes) and snapshot not in due:
             due.insert(0, snapshot)
-        for anchor in due:
+        for anchor in dict.fromkeys(due):
             latest = replica.current()
             if latest is None or latest.manifest != current.manifest or self._is_busy():
                 return False  # the rest is decided again for the next version
-            if frozen is None or anchor.source != frozen[0] or self._frozen is not None:
-                await self._make(anchor, current)
+            await self._make(anchor, current)
             if anchor == snapshot and self._chain_lost_s is not None:
                 self._chain_lost_s = time.monotonic() + RETRY_S  # it counts only once the swarm has read its index
         return self._chain_lost_s is None
@@ -207,6 +246,7 @@ class Snapshots:
             async with self._making:
                 if (slot := self._oldest_stranded()) is not None:
                     await self._encode_anchor(Anchor(Route.FULL, b""), slot, None)
+        self._release_saved()
 
     def _oldest_stranded(self) -> Slot | None:
         stranded = self._bases.stranded(self._lost_bases)
@@ -227,32 +267,30 @@ class Snapshots:
             self._chain_lost_s = time.monotonic()
         return time.monotonic() >= self._chain_lost_s + LOST_CHAIN_S
 
-    def _freeze(self, current: Slot) -> None:
-        """Hold the last anchor's slot; after a restart the one that was held, if it is still here."""
-        slots = self._replica.slots
-        if self._frozen is not None or slots.count < 3 or not self._options.anchor_every:
-            return
-        kept = self._context.catalog.get(self._setting)
-        slot = slots.find(kept) if kept else None
-        self._move_frozen(current if slot is None or slot.twin else slot)
+    def _held_by_users(self) -> set[bytes] | None:
+        """Return the versions of the hosts that could use a cumulative patch, or None if any host may.
 
-    def _advance_frozen(self, anchor: Anchor, target: Slot) -> None:
-        if self._frozen is not None and anchor.source == self._frozen.manifest:
-            self._move_frozen(target)
+        b"" stands for a new host. One that rebuilds on demand takes steps, since any other patch would cost a rebuild.
+        """
+        if self._options.always_anchors:
+            return None
+        swarm, stream, held = self._context.driver.swarm, self._replica.stream, set()
+        for node, record in swarm.gossip.nodes.items():
+            if node != self._context.driver.node and not (record.on_demand or record.unlisted):
+                held |= {head.manifest for head in record.all_heads if head.stream == stream}
+        others = (each for node, each in swarm.presence.assignable(stream).items() if node != self._context.driver.node)
+        is_joining = any(all(head.stream != stream for head in each.all_heads) for each in others)
+        return held | {b""} if is_joining else held
 
-    def _move_frozen(self, slot: Slot) -> None:
-        slots = self._replica.slots
-        with contextlib.suppress(SlotGoneError):
-            slots.inventory.pin(slot)
-            before, self._frozen = self._frozen, slot
-            self._context.catalog.put(self._setting, slot.manifest)
-            if before is not None:
-                slots.inventory.unpin(before)
-            self._replica.schedule.slot_freed()
-
-    @property
-    def _setting(self) -> str:
-        return f"anchor/{self._replica.stream}"
+    def _next_start(self, current: Slot, held: set[bytes] | None) -> tuple[bytes, int] | None:
+        """Return the manifest and the version from which the next cumulative patch starts, apart from the bases."""
+        view, every = self._context.driver.view, self._options.anchor_every
+        if self._replica.slots.count == 1 or (current.epoch, current.version - every) < self._tried:
+            return None
+        if held is not None:  # at most steps, this spares a look at all patches
+            held = {name for name in held if (each := view.manifest(name)) and each.version <= current.version - every}
+        start = b"" if held == set() else cumulative_start(current.manifest, view.complete(current.stream), held)
+        return (start, found.version) if (found := view.manifest(start)) else None
 
     # -- making ---------------------------------------------------------------------------------------------
 
@@ -273,7 +311,6 @@ class Snapshots:
         into = into or view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
         if into is None or (anchor.source and source is None):
-            self._advance_frozen(anchor, target)
             return  # their metadata is not here
         attempt, key = secrets.token_bytes(16), secrets.token_bytes(32)
         layout = into.parts[0].layout
@@ -293,19 +330,15 @@ class Snapshots:
         work = self._working = _Work(anchor, self._most_bytes(anchor, target))
         try:
             digests = await asyncio.to_thread(read_digests, self._context.store, into)
-            with contextlib.ExitStack() as stack:
+            async with contextlib.AsyncExitStack() as stack:
                 parent = None
-                if source is not None:
-                    parent = await asyncio.to_thread(self._parent, stack, anchor, source)
-                    if parent is None:
-                        self._advance_frozen(anchor, target)
-                        return
+                if source is not None and (parent := await self._parent(stack, anchor, source, target)) is None:
+                    return
                 room = stack.enter_context(self._reserve(work.most_bytes))
                 files = HeldSlot(stack.enter_context(slots.hold(target)), needs_digests=not into.checksums)
                 found = await self._encode(files, parent, opening, room, work)
             if anchor.kind is Route.SKIP:
                 self._was_cancelled = False
-                self._advance_frozen(anchor, target)
         finally:
             self._working = None
             work.ended.set()
@@ -331,7 +364,7 @@ class Snapshots:
         if parent is not None and parent.new_checks and not found.distrusted_blocks:
             known[anchor.source] = bytes(parent.new_checks)
         bases = registered_bases(self._context.driver.swarm.gossip.routes(self._replica.stream))
-        sources = {*bases, self._frozen.manifest if self._frozen else b""}
+        sources = {*bases, target.manifest}
         self._checks = {manifest: checks for manifest, checks in known.items() if manifest in sources}
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
@@ -341,25 +374,33 @@ class Snapshots:
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None
         return target.layout.size if way is None else sum(map(size_of, way))
 
-    def _parent(self, stack: contextlib.ExitStack, anchor: Anchor, source: Transition) -> Parent | None:
+    async def _parent(
+        self, stack: contextlib.AsyncExitStack, anchor: Anchor, source: Transition, target: Slot
+    ) -> Parent | None:
         """The bytes that the anchor starts from, held as long as the stack; None when they are not here."""
-        digests = read_digests(self._context.store, source)
+        digests = await asyncio.to_thread(read_digests, self._context.store, source)
         checks = self._checks.get(anchor.source, b"")
-        new_checks = None if checks else bytearray()
-        slot = self._replica.slots.find(anchor.source)
-        if slot is not None:
-            return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests, checks, new_checks=new_checks)
+        if anchor.source in registered_bases(self._context.driver.swarm.gossip.routes(target.stream)):
+            base = await asyncio.to_thread(self._open_base, anchor, source)
+            if base is None:
+                return None
+            return Parent(stack.enter_context(base), digests, checks, new_checks=None if checks else bytearray())
+        self._tried = target.order
+        reading = await stack.enter_async_context(self._replica.reader.reading(anchor.source))
+        reading.only_local = True
+        return Parent(EarlierVersion(reading), digests, checks)
+
+    def _open_base(self, anchor: Anchor, source: Transition) -> BaseSource | None:
         directory = self._bases.directory(anchor.source)
         if directory is None:
             self._miss(anchor, "its directory is not recorded")
             return None
         layout = read_layout(self._context.store, source)
         try:
-            base = BaseSource(directory, layout, anchor.source, Files())
+            return BaseSource(directory, layout, anchor.source, Files())
         except BaseDiffersError as error:
             self._miss(anchor, str(error))
             return None
-        return Parent(stack.enter_context(base), digests, checks, new_checks=new_checks)
 
     def _miss(self, anchor: Anchor, reason: str) -> None:
         """A base is not to be had; said once, because it is due at each version from now on."""
@@ -370,7 +411,7 @@ class Snapshots:
     async def _encode(
         self, files: HeldSlot, parent: Parent | None, opening: Opening, room: Reservation, work: _Work
     ) -> DiffResult:
-        context = self._context
+        context, threads = self._context, max(1, self._context.threads // 2)
         made: list[bytes] = []
 
         def keep(chunk: StoredChunk) -> None:
@@ -392,7 +433,7 @@ class Snapshots:
             codec=context.codec_for(self._replica.stream, files.layout.size, share),
             job_bytes=job_bytes,
             chunk_bytes=chunk_bytes,
-            threads=max(1, context.threads // 2),
+            threads=min(threads, MAX_THREADS) if parent and isinstance(parent.files, EarlierVersion) else threads,
             nice=self._replica.slots.count > 2 if parent is None else not self._was_cancelled,
         )
         diff.stop = work.stop

@@ -114,11 +114,11 @@ class BlockCopier:
         reached, planner = self.offered(within_site=self._is_near()), self._swarm.downloader.planner
         if self.is_skipped():  # the files also give the versions before theirs
             reached.update(*(self._reader.paths_to(slot.manifest).costs for slot in self._replica.slots.slots()))
-            reached &= self._swarm.gossip.manifests.keys()
         for patch in sorted(self._swarm.gossip.routes(self._stream), key=lambda each: each.order):
             if patch.source in reached and planner.fetch_cost(patch) is not None:
                 reached.add(patch.target)
-        return max(reached, key=self.order, default=b"")
+        # A patch record can arrive before its version's manifest.
+        return max(reached & self._swarm.gossip.manifests.keys(), key=self.order, default=b"")
 
     def manifest(self, name: bytes) -> Manifest:
         """Return the manifest with this digest."""

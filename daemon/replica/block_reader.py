@@ -65,6 +65,7 @@ class BlockReader:
         if slot is None:
             return await asyncio.to_thread(reading.replica.reader.partial.block, manifest, block, reading.digests)
         slots = reading.replica.slots
+        pin &= not (slots.prefers_one and slots.keeps_one)  # the next publish would have to copy the model
         if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:
             with contextlib.suppress(SlotGoneError):
                 slots.inventory.pin(slot)

@@ -44,6 +44,9 @@ PATIENCE_POLLS: Final = 5
 STRANDED_POLLS: Final = 60
 """The same if a chain would be far cheaper."""
 
+_RECORDS_POLLS: Final = 20
+"""The same while records are missing. This must take less than RETRY_S."""
+
 RETRY_S: Final = 15.0
 """The pause after an attempt has failed, and the time that a neighbor with a copy gets to connect."""
 
@@ -103,7 +106,14 @@ class Bootstrap:
             if head.stream == self._stream and (head.epoch, head.version) > self._served()
         }
         patches = (each for each in swarm.gossip.routes(self._stream) if each.source)
-        return bool(copies) and plan_route(copies, chain[-1].target, patches, size_of) is not None
+        return bool(copies) and (
+            plan_route(copies, chain[-1].target, patches, size_of) is not None or self._lacks_records()
+        )
+
+    def _lacks_records(self) -> bool:
+        """Whether records have yet to arrive. They may be the steps that follow a neighbor's copy."""
+        swarm = self._driver.swarm
+        return swarm.is_receiving_history(self._stream) or swarm.gossip.lacks_records(self._stream)
 
     def _is_withheld(self) -> bool:
         following = self._planner.following.get(self._stream)
@@ -115,7 +125,8 @@ class Bootstrap:
         polls, served, since_s = 0, self._served(), time.monotonic()
         while True:
             await asyncio.sleep(LOOK_S)
-            if self._replica.versions.awaits_base:
+            awaits_base = self._replica.versions.awaits_base or self._replica.base.being_hashed
+            if awaits_base or self._driver.swarm.is_receiving_history(self._stream):
                 since_s = time.monotonic()
                 continue
             if (base := self._replica.base.take_partial()) is not None and await self._finds_source():
@@ -135,7 +146,7 @@ class Bootstrap:
             if served != self._served():
                 polls, served, self._has_failed = 0, self._served(), False
             polls = polls + 1 if self._is_stuck() else 0
-            if polls and polls >= self._patience():
+            if polls and polls >= self._patience() and (polls >= _RECORDS_POLLS or not self._lacks_records()):
                 return None
 
     def _patience(self) -> int:

@@ -85,6 +85,7 @@ class OnDemand:
         schedule: BuildSchedule,
         versions: HeldVersions,
         failures: Failures,
+        steps: RelativeSteps,
     ) -> None:
         self._slots = slots
         self._store = store
@@ -93,7 +94,7 @@ class OnDemand:
         self._versions = versions
         self._pending = versions.pending
         self._failures = failures
-        self._steps = RelativeSteps(store, 1)
+        self._steps = steps
         self._offered: Chain = ()
         self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
         self._demands: list[_Demand] = []
@@ -105,8 +106,6 @@ class OnDemand:
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
-        self.delta_memory_bytes = 0
-        """How much memory the relative deltas of all streams may take instead of disk space."""
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
         self.refusal = ""

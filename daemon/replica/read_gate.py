@@ -79,12 +79,16 @@ class ReadGate:
         if latest and self._slots.count == 1 and self._schedule.is_due():
             await wait_briefly(self._versions.changes())
         deadline_s = time.monotonic() + LEASE_WAIT_S
+        if self._slots.prefers_one and (overwritten := self._slots.overwritten()):  # a publish reads the whole model
+            deadline_s += overwritten.layout.size / VERIFY_BYTES_PER_S
         while True:
             changed = self._versions.changes()
             was_unavailable = self._is_unavailable() or self._deltas.is_staged(version)
             try:
                 lease = await self._take_hashed(take, version)
             except SlotGoneError:
+                if self._slots.prefers_one and self._slots.count > 1 and self._slots.is_updating_in_place:
+                    self._slots.expect_readers()
                 if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
                     raise
                 await wait_briefly(changed)

@@ -54,7 +54,9 @@ from .building.builder import AT_A_TIME, VersionBuilder
 from .building.fault_check import FaultCheck
 from .building.local_base import LocalBase
 from .building.patch_reader import MetadataReader
+from .building.relative_steps import RelativeSteps
 from .building.staging import Staging
+from .decode_ahead import DecodeAhead
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
@@ -119,7 +121,9 @@ class Replica:
         self.deltas = deltas = DeltaFeed(slots, Staging(slots, store, scratch, threads), self.builder.early, schedule)
         self.pending = pending = PendingChain(slots, store, driver)
         self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers, pending)
-        self.rebuilds = rebuilds = OnDemand(slots, store, driver, schedule, versions, failures)
+        self.steps = RelativeSteps(store, threads)
+        self.ahead = DecodeAhead(self.steps, driver)
+        self.rebuilds = rebuilds = OnDemand(slots, store, driver, schedule, versions, failures, self.steps)
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
         self.gate = ReadGate(
             slots,
@@ -142,8 +146,14 @@ class Replica:
         return self.slots.current()
 
     def newest(self) -> Slot | PendingVersion | None:
-        """Return the newest committed version, which has no files yet if it is pending."""
-        return self.versions.newest()
+        """Return the newest committed version, which has no files yet if it is pending.
+
+        On a head with one copy, it may be the version that a publish is overwriting.
+        """
+        newest = self.versions.newest()
+        if newest is None and self.slots.prefers_one:
+            return self.slots.overwritten() or self.versions.newest()  # a commit may fall between
+        return newest
 
     @property
     def on_demand(self) -> bool:
@@ -205,6 +215,7 @@ class Replica:
         """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
         self.deltas.chunk_stored()
+        self.ahead.wake()
         if self.pending.steps:
             return  # no early build can follow a pending step
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:
@@ -325,7 +336,7 @@ class Replica:
         """Bring the standby slot to the committed version."""
         route, self.schedule.standby_chain = self.schedule.standby_chain, ()
         current = self.current()
-        if current is None or self.slots.count < 2 or current.manifest != route[-1].target:
+        if current is None or self.slots.keeps_one or current.manifest != route[-1].target:
             return
         try:
             await finish(asyncio.to_thread(self.builder.update_standby, route, current))
@@ -370,6 +381,8 @@ class Replica:
         """Whether an incomplete patch may be applied. Not with one slot, whose readers would have to wait for it."""
         if self.slots.count < 2 or self.schedule.pause_left_s() > 0 or self.versions.compares_base:
             return False
+        if current is not None and self.slots.keeps_one:
+            return False
         if self.failures.last is not None:
             return False  # after a failure, no early builds until the next commit
         return current is not None or not self.slots.slots()
@@ -387,5 +400,6 @@ class Replica:
         if base is None or head is None or self.slots.slots() or self._driver.view.manifest(base.manifest) != head:
             return
         slot = await finish(asyncio.to_thread(self.builder.copy, base, head))
+        self.failures.last = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self.versions.committed(slot)

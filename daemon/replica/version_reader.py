@@ -219,6 +219,7 @@ class Reading:
         self._reader = reader
         self._kept = kept
         self.within_site = within_site
+        self.only_local = False
         self.later_bytes = 0
         """What later calls will read. The more, the longer a chain from a near copy is worth preparing."""
         self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
@@ -263,6 +264,7 @@ class Reading:
                     if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
                     if self._unreachable.get(copy.manifest, 0) <= began_s
                     if not (self.within_site and copy.distance is Distance.FAR)
+                    if not self.only_local or copy.distance is Distance.LOCAL
                 }
                 if not costs:
                     break

@@ -7,12 +7,14 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from ..errors import Exit
 
 if TYPE_CHECKING:
     from asyncio import Event
+
+T = TypeVar("T")
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _CLEAN_UP_S: Final = 3.0
@@ -94,6 +96,27 @@ def unwinding() -> Iterator[None]:
             signal.signal(number, handler)
         if received == signal.SIGTERM:
             signal.raise_signal(signal.SIGTERM)
+
+
+async def with_deferred_signals(work: Awaitable[T]) -> T:
+    """Await `work`, and run the signal handlers between the loop's callbacks, which an exception would break."""
+    import asyncio
+
+    loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
+    before = {int(each): handler for each in SIGNALS if is_main and callable(handler := signal.getsignal(each))}
+
+    def defer(number: int, _frame: object) -> None:
+        signal.signal(number, before[number])  # the loop may hang
+        loop.call_soon_threadsafe(before[number], number, None)
+
+    for number in before:
+        signal.signal(number, defer)
+    try:
+        return await work
+    finally:
+        for number, handler in before.items():
+            if signal.getsignal(number) is defer:
+                signal.signal(number, handler)
 
 
 def _exit(*_: object) -> NoReturn:

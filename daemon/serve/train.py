@@ -18,6 +18,7 @@ from typing import IO, Final
 
 import structlog
 
+from ...storage.errors import StorageError
 from ..client.aio_client import AsyncClient
 from ..client.discovery import SOCKET_NAME
 from ..config.home import Home
@@ -94,6 +95,18 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
         except OSError as error:
             raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
         yield chosen
+
+
+def free_memory(home: Home) -> None:
+    """Move a stopped daemon's shares to disk, since the node's next job may be someone else's."""
+    for share in filter(Path.is_symlink, home.root.glob("slots/.shares/*")):
+        from ...storage.shares.baseline import leave_ram  # brings numba
+
+        try:
+            with home.lock():
+                leave_ram(share)
+        except (DaemonError, StorageError, OSError) as error:
+            _log.warning("the share was not saved", path=str(share), reason=str(error))
 
 
 def _delete_unused(folder: Path) -> None:

@@ -2,7 +2,7 @@
 
 A relative delta comes from the patches alone. A host that rebuilds on demand first rebuilds for any other.
 
-Each stream's latest delta of either sort is kept as an unlinked file, since all workers of an engine request it. It is
+Each stream's latest delta of either sort is kept, since all workers of an engine request it. It is
 dropped when another is requested or wrong bytes are found. A version in doubt (see `storage.slots.doubts`) starts no
 delta for a reader that loaded it before the finding, and ends one only once it is committed.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import os
 import threading
 import time
@@ -20,20 +21,21 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, TypeVar
 
 import structlog
 
-from ...protocol.bitmap import iterate
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.chain.two_way_paths import PathsTo
 from ...protocol.errors import ProtocolError
+from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest, Route, Transition
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, NoSpaceError, SlotGoneError, StorageError
 from ...storage.patch.delta_chain import Leg, compose_legs
 from ...storage.patch.logged_delta import LoggedDelta, needs_slot
+from ...storage.patch.relative_delta import RelativeDelta
 from ...storage.patch.tensor_delta import Work, common_tensors, compare, write_delta
 from ...storage.slots.change_log import Changes
 from ...storage.slots.doubts import Order
@@ -44,17 +46,14 @@ from ..client.errors import LoadInFullError, LocalError, UnavailableError, Unkno
 from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
-from ..replica.building.relative_steps import RelativeSteps
 from ..replica.catch_up import PATIENCE_S
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
-from ..runtime.threads import finish as to_the_end
 from .delta_sources import checked, is_just_hashed, rewritten_tensors
 
 _log: Final = structlog.get_logger(__name__)
 
-EARLY_BYTES: Final = 2 << 20
-"""Chunks of an incomplete step wait until there are so many bytes of them, since each round of decoding has a cost."""
+T = TypeVar("T")
 
 _HASHINGS: Final = 3
 """How often a request looks at the slots again after it had them hashed."""
@@ -86,26 +85,39 @@ class _End:
         return self.slot is not None and self.slot.proven
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class _Kept:
     """A delta that was made. Whoever is reading it has a descriptor of their own."""
 
     manifests: tuple[bytes, bytes]
     findings: object
     """What `_findings` returned before it was made."""
-    file: IO[bytes]
+    file: IO[bytes] | None = None
+    """The safetensors file. A relative delta gets one only for a reader that cannot map its buffer."""
+    relative: RelativeDelta | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the safetensors file."""
+        return self.relative.size_bytes if self.relative else os.fstat(self.descriptor(mapped=False)).st_size
+
+    def descriptor(self, *, mapped: bool) -> int:
+        """Return the descriptor of the buffer if that may be `mapped`, or else of the file, or -1 without one."""
+        if mapped and self.relative and self.relative.buffer.descriptor is not None:
+            return self.relative.buffer.descriptor
+        return self.file.fileno() if self.file else -1
 
 
 @dataclass(frozen=True)
 class _Made:
-    """A delta for one reader, who closes `descriptor`."""
+    """A delta for one reader, who must duplicate its descriptor before the next await."""
 
     start_manifest: bytes
     layout: Layout
     """That of the first version."""
     end: _End
     proven: bool
-    descriptor: int
+    kept: _Kept
 
 
 class DeltaCache:
@@ -116,7 +128,8 @@ class DeltaCache:
         self._threads = Reserved("deltas")
         self._kept: dict[tuple[str, bool], _Kept] = {}  # by stream, and whether it is relative
         self._turns: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._steps: dict[str, RelativeSteps] = {}
+        self._awaited: dict[str, bytes] = {}  # by stream, the publish ID of the step that is arriving
+        self._copied: set[str] = set()  # the streams whose last reader needed a safetensors file
 
     async def wait(
         self,
@@ -155,8 +168,7 @@ class DeltaCache:
         if end is None:
             end = await self._stop(replica, start, newest, relative=relative)
         made = await self._get(replica, start, end, after_doubts, relative=relative)
-        size_bytes, finish = os.fstat(made.descriptor).st_size, made.end
-        os.close(made.descriptor)
+        size_bytes, finish = made.kept.size_bytes, made.end
         return NextDelta(
             stream=replica.stream,
             start=start,
@@ -205,20 +217,28 @@ class DeltaCache:
         for name, _ in self._manifests(replica, version):
             if (patch := self._driver.view.transition_to(replica.stream, name)) is not None:
                 with contextlib.suppress(ChunkMissingError, ChunkCorruptError):
-                    return await self._threads.do(self._steps_of(replica).sums, patch)
+                    return await self._threads.do(replica.steps.sums, patch)
         raise UnknownVersionError(f"the metadata of version {version} of {replica.stream} is not stored here")
 
     def _newest(self, replica: Replica, *, staged: bool = True) -> int | None:
         """Return the newest version that is committed, with or without files, or else `staged`."""
         changes = replica.deltas.staged if staged else None
-        found = [replica.newest(), changes.logs[-1].target if changes else None]
+        newest = replica.versions.newest() if staged else replica.newest()  # a delta may need its version's slot
+        found = [newest, changes.logs[-1].target if changes else None]
         return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
 
     async def _get(
-        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, relative: bool
+        self,
+        replica: Replica,
+        start: int,
+        end: int | None,
+        after_doubts: Collection[str],
+        *,
+        relative: bool,
+        mapped: bool = True,
     ) -> _Made:
         if relative:
-            return await self._relative(replica, start, end, after_doubts)
+            return await self._relative(replica, start, end, after_doubts, mapped=mapped)
         try:
             async with replica.gate.in_slot(end, "a reader asked for an absolute delta") as rebuilt:
                 return await self._file(replica, start, rebuilt, after_doubts)
@@ -229,37 +249,40 @@ class DeltaCache:
 
     # -- relative deltas ------------------------------------------------------------------------------------
 
-    def _steps_of(self, replica: Replica) -> RelativeSteps:
-        steps = self._steps.setdefault(replica.stream, RelativeSteps(replica.store, replica.threads))
-        steps.memory_bytes = replica.rebuilds.delta_memory_bytes // len(self._steps)
-        return steps
-
     async def _stage_steps(
         self, replica: Replica, start: int, after_doubts: Collection[str], prepared: set[bytes]
     ) -> None:
-        """Decode what has arrived of the step after the newest version, `start`, and make its delta once all has.
+        """Have the step after the newest version, `start`, decoded, and make its delta once all of it has arrived.
 
         `prepared` has the publish IDs of the steps for which this reader has tried that. It learns of a failure later.
         """
-        newest, steps = replica.newest(), self._steps_of(replica)
-        patches = reversed(self._driver.swarm.downloader.inventory.patches.values())
-        coming = [each for each in patches if newest and each.source == newest.manifest and not each.lacks_layout()]
-        patch = max(coming, key=lambda each: each.version, default=None)
+        if (newest := replica.newest()) is None:
+            return
+        replica.ahead.follow(newest.manifest)
+        replica.ahead.on_step = partial(self._make_room, replica.stream, newest.manifest)
+        patch = replica.ahead.step_after(newest.manifest)
         if patch is None or patch.attempt in prepared or (of := patch.transition or patch.opening) is None:
             return
+        self._make_room(replica.stream, newest.manifest, patch)
         if patch.complete():
             prepared.add(patch.attempt)
             with contextlib.suppress(StorageError, LocalError, OSError):
-                os.close((await self._relative(replica, start, of.version, after_doubts)).descriptor)
-            return
-        async with self._turns[replica.stream, True]:
-            lacking = list(iterate(0 if patch.complete() else steps.lacks(patch.attempt, patch.have.data)))
-            if sum(patch.chunks[ordinal][1] for ordinal in lacking) >= EARLY_BYTES:
-                new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in lacking]
-                await to_the_end(self._threads.do(steps.decode, of, new))
+                await self._relative(
+                    replica, start, of.version, after_doubts, mapped=replica.stream not in self._copied
+                )
 
-    async def _relative(self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str]) -> _Made:
-        key, steps = (replica.stream, True), self._steps_of(replica)
+    def _make_room(self, stream: str, applied: bytes, patch: PatchState) -> None:
+        """Drop the delta that a reader has applied, so that the next step can have its memory."""
+        if patch.source == applied and self._awaited.get(stream) != patch.attempt:
+            self._awaited[stream] = patch.attempt  # once, since a slower reader may have it made again
+            if (kept := self._kept.get((stream, True))) and kept.manifests[1] == applied:
+                self._drop_if_idle((stream, True))
+
+    async def _relative(
+        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, mapped: bool = True
+    ) -> _Made:
+        key, steps = (replica.stream, True), replica.steps
+        replica.ahead.on_idle = partial(self._drop_if_idle, key)
         async with self._turns[key]:
             findings = _findings(replica)
             begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
@@ -274,14 +297,19 @@ class DeltaCache:
             try:
                 layout = await self._threads.do(steps.layout_of, begin)
                 manifests, kept = (begin.target, last.manifest), self._kept.get(key)
+                words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
                 if kept is None or (kept.manifests, kept.findings) != (manifests, findings):
+                    kept = None  # frees its memory
                     self._drop(key)
                     replica.slots.exposure.handing_out(last.order)
-                    words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
-                    made = await self._in_thread(replica, partial(steps.write, begin, last.route, words))
-                    kept = self._keep(replica, key, _Kept(manifests, findings, made))
+                    made = await self._in_thread(replica, partial(steps.make, begin, last.route, words))
+                    kept = self._keep(replica, key, _Kept(manifests, findings, relative=made))
                     replica.rebuilds.refusal = ""
-                return _Made(begin.target, layout, last, False, os.dup(kept.file.fileno()))
+                replica.ahead.follow(last.manifest)
+                if kept.relative and kept.descriptor(mapped=mapped) < 0:
+                    kept.file = await self._in_thread(replica, partial(steps.write, kept.relative, words))
+                    self._keep(replica, key, kept)
+                return _Made(begin.target, layout, last, False, kept)
             except NoSpaceError as error:
                 problem = f"the relative delta to version {last.version} fits neither the home nor the slots ({error})"
                 replica.rebuilds.refusal = problem
@@ -328,7 +356,7 @@ class DeltaCache:
         if staged is not None and version is not None:
             with contextlib.suppress(StorageError, LocalError, OSError):
                 known = [doubt.id for doubt in replica.slots.doubts.all]  # each reader is asked for its own
-                os.close((await self._file(replica, staged.source.version, version, known, may_hash=False)).descriptor)
+                await self._file(replica, staged.source.version, version, known, may_hash=False)
 
     async def _file(
         self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, may_hash: bool = True
@@ -345,14 +373,14 @@ class DeltaCache:
                 _check_doubts(replica, begin.order, begin.manifest != finish.manifest, after_doubts)
                 made = partial(_Made, begin.manifest, begin.layout, finish, begin.proven and finish.proven)
                 if kept is not None and (kept.manifests, kept.findings) == (manifests, findings):
-                    return made(os.dup(kept.file.fileno()))
+                    return made(kept)
                 changes = replica.deltas.logged(begin.version, finish.manifest)
                 changes = changes if changes and changes.source.manifest == begin.manifest else None
                 read = _slots_read(begin, finish, changes)
                 if not replica.slots.leases.hash_on_read or all(slot.proven for slot in read):
                     self._drop(key)
                     kept = _Kept(manifests, findings, await self._make(replica, begin, finish, changes))
-                    return made(os.dup(self._keep(replica, key, kept).file.fileno()))
+                    return made(self._keep(replica, key, kept))
             try:  # outside the turn, which a staged step takes while it holds the build lock
                 await replica.gate.proven(read if left else ())
             except SlotGoneError as error:
@@ -368,13 +396,17 @@ class DeltaCache:
         after_doubts: Collection[str] = (),
         *,
         relative: bool = False,
+        mapped: bool = False,
     ) -> AsyncIterator[OpenDelta]:
         """The delta between two versions, the current one for an `end` of None, as long as the context lasts.
 
         Raises UnknownVersionError when the first is not held here or the second not to be had; LoadInFullError.
+        With `mapped`, a relative delta may be a `mapped_delta`, whose descriptor is handed over and never copied from.
         """
-        made = await self._get(replica, start, end, after_doubts, relative=relative)
-        finish, descriptor = made.end, made.descriptor
+        made = await self._get(replica, start, end, after_doubts, relative=relative, mapped=mapped)
+        if relative:
+            (self._copied.discard if mapped else self._copied.add)(replica.stream)
+        finish, descriptor = made.end, os.dup(made.kept.descriptor(mapped=mapped))
         voided = replica.readers.watch(finish.manifest)
         try:
             size = os.fstat(descriptor).st_size
@@ -395,24 +427,29 @@ class DeltaCache:
 
     def close(self) -> None:
         """Forget all."""
-        for stream in {stream for stream, _ in self._kept} | self._steps.keys():
+        for stream in {stream for stream, _ in self._kept}:
             self.forget(stream)
 
     def forget(self, stream: str) -> None:
         """Drop a stream's cached deltas."""
-        self._steps.pop(stream, None)
+        self._awaited.pop(stream, None)
+        self._copied.discard(stream)
         self._drop((stream, False))
         self._drop((stream, True))
 
+    def _drop_if_idle(self, key: tuple[str, bool]) -> None:
+        if not self._turns[key].locked():
+            self._drop(key)
+
     def _drop(self, key: tuple[str, bool]) -> None:
         kept = self._kept.pop(key, None)
-        if kept is not None:
+        if kept is not None and kept.file is not None:
             kept.file.close()
 
     def _keep(self, replica: Replica, key: tuple[str, bool], kept: _Kept) -> _Kept:
         self._kept[key] = kept
         try:
-            replica.rebuilds.delta_limit.check(os.fstat(kept.file.fileno()).st_size)
+            replica.rebuilds.delta_limit.check(kept.size_bytes)
         except StorageError:
             self._drop(key)
             raise
@@ -478,11 +515,11 @@ class DeltaCache:
         finally:
             replica.schedule.slot_freed()
 
-    async def _in_thread(self, replica: Replica, write: Callable[[Callable[[], None], Path], IO[bytes]]) -> IO[bytes]:
+    async def _in_thread(self, replica: Replica, write: Callable[[Callable[[], None], Path], T]) -> T:
         """Call `write(check, folder)` in a thread, for the home, or for the slots' folder if the home is full."""
         stop = threading.Event()
 
-        def work() -> IO[bytes]:
+        def work() -> T:
             try:
                 return write(partial(_check, stop), replica.store.root.parent)
             except NoSpaceError:
@@ -494,7 +531,8 @@ class DeltaCache:
         except asyncio.CancelledError:
             stop.set()
             with contextlib.suppress(Exception):  # the cancellation is what counts now
-                (await making).close()
+                if isinstance(made := await making, io.IOBase):
+                    made.close()
             raise
 
 

@@ -203,6 +203,7 @@ class NodeService:
         """Committed versions that this node knows, newest first."""
         replica = self._replica(stream)
         slots: dict[bytes, Slot | PendingVersion] = {each.manifest: each for each in replica.pending.versions()}
+        slots |= {newest.manifest: newest} if (newest := replica.newest()) else {}
         slots |= {slot.manifest: slot for slot in replica.slots.slots() if not slot.twin}
         known = [
             msgspec.structs.replace(
@@ -379,10 +380,11 @@ class NodeService:
 
     @asynccontextmanager
     async def open_delta(
-        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False
+        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False, mapped: bool = False
     ) -> AsyncIterator[OpenDelta]:
         """What changes from one version to another."""
-        async with self._deltas.open(self._replica(stream), start, end, after_doubts, relative=relative) as opened:
+        replica = self._replica(stream)
+        async with self._deltas.open(replica, start, end, after_doubts, relative=relative, mapped=mapped) as opened:
             yield opened
 
     async def next_delta(

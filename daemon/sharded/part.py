@@ -256,7 +256,8 @@ class Part:
         self._context.store.sync(names)
         kept_sums, sums = encoder.element_sums()
         index = self._layout.table_of(self.recovery.ranks).index(self._layout.layout)
-        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums), index)
+        state = State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums, nodes=len(self.grant.nodes))
+        self._baseline.prepare(state, index)
         self._stored, self._stream_stands = [], stream is not None
         hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)
         return pack(

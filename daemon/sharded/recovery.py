@@ -204,6 +204,8 @@ class ShareRecovery:
         batches = [batch for rank in self.ranks for batch in rank]
         if self._draft is None and not self._cause:
             await within(_GOSSIP_S if self._source else 0, self._hear_of_parent())
+            while self._swarm.is_receiving_history(self._grant.stream):  # noqa: ASYNC110 - the swarm has no event for it
+                await asyncio.sleep(_POLL_S)
             with self._passing_over("that version's metadata is unavailable"):
                 parent, _ = await self._reader.metadata(self._grant.parent)
                 places, threads = await _in_thread(ParentPlaces, parent, self._layout.layout), self._context.threads
@@ -214,9 +216,7 @@ class ShareRecovery:
 
     async def _hear_of_parent(self) -> None:
         stream, parent, gossip = self._grant.stream, self._grant.parent, self._swarm.gossip
-        while self._context.driver.view.transition_to(stream, parent) is None or any(
-            each.stream == stream for each in gossip.lacking()
-        ):
+        while self._context.driver.view.transition_to(stream, parent) is None or gossip.lacks_records(stream):
             with contextlib.suppress(StorageError):
                 await self._reader.patches.patch_to(parent)
             await asyncio.sleep(_POLL_S)
@@ -341,17 +341,26 @@ class ShareRecovery:
             return np.asarray(differs & (sizes > 0), np.bool_)
 
         async def compare(version: bytes) -> NDArray[np.bool_] | None:
-            with contextlib.suppress(StorageError):
+            try:
                 return await _in_thread(differing, await self._reader.patches.patch_to(version))
-            return None
+            except StorageError as error:
+                if isinstance(error, NotRetainedError):
+                    gone.add(version)
+                return None
 
-        costs, best, least = self._reader.paths_to(self._grant.parent).costs, b"", math.inf
+        def still_reachable() -> list[bytes]:
+            return [each for each in versions if gone.isdisjoint(move.patch.target for move in paths.path(each))]
+
+        paths, gone = self._reader.paths_to(self._grant.parent), set[bytes]()
+        costs, best, least = paths.costs, b"", math.inf
         versions = sorted((each for each in costs if each and costs[each] <= layout.size), key=costs.__getitem__)
         while versions and least:
             some, versions = versions[:_VERSIONS_AT_ONCE], versions[_VERSIONS_AT_ONCE:]
             for version, found in zip(some, await asyncio.gather(*map(compare, some)), strict=True):
                 if found is not None and (size := sizes[found].sum()) < least:
                     best, least = pack(_Match(version, frozenset(found.nonzero()[0].tolist()))), size
+            if least and not gone.isdisjoint(some):  # peers' offers outlast their retention, and each costs a wait
+                versions = await _in_thread(still_reachable)
         return best
 
     async def _compare(self, parts: Sequence[bytes]) -> bytes:

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
 from ...protocol.sharding.bootstrap_chain import is_sharded, needed_chain
@@ -24,12 +26,15 @@ from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
 from ..config.schema import Config, Stream
 from ..errors import ConflictError, RefusedError
+from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import going_on
 from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
 from .part import Part
+
+_log: Final = structlog.get_logger(__name__)
 
 _TIDY_S: Final = 1.0
 _SEEDING: Final = "seeding"
@@ -57,10 +62,12 @@ class TrainerNode:
         self._driver = context.driver
         self._gossip = context.driver.swarm.gossip
         self._config = config
+        self.may_use_ram = False
         self._folder = folder
         self._replica = replica
         self._make_way = make_way
         self._baselines: dict[str, Baseline] = {}
+        self._on_disk: set[str] = set()
         self._layouts: dict[str, BatchLayout] = {}
         self._parts: dict[str, Part] = {}
         self._unnamed: dict[tuple[str, int], set[bytes]] = {}  # by stream and epoch
@@ -196,6 +203,13 @@ class TrainerNode:
             if is_version:  # even if a rollback has followed, since other nodes ask for the share at that version
                 baseline.confirm(pending.attempt)
             baseline.rewind(grant.parent_attempt)
+            with going_on("the share was not moved"):
+                baseline.settle(layout.layout.size, len(grant.nodes), may_use_ram=self.may_use_ram)
+            if not baseline.is_costly():
+                self._on_disk.discard(stream)
+            elif stream not in self._on_disk:
+                self._on_disk.add(stream)
+                _log.warning(ON_DISK, stream=stream, reason=NO_ROOM if self.may_use_ram else NOT_CONFIGURED)
             (baseline.folder / _EPOCH).write_bytes(b"%d" % grant.epoch)
             if len(grant.nodes) > 1:
                 (baseline.folder / _SEEDING).touch()

@@ -29,9 +29,11 @@ class TimelineRecorder:
         gossip = self._driver.swarm.gossip
         match effect:
             case ChunkStored(name):
-                for attempt in self._driver.swarm.downloader.inventory.attempts_of(name):
-                    if attempt not in self._begun:
-                        self._begin(attempt)
+                # All versions can share a metadata chunk, which then counts only for the newest one.
+                patches = (patch for patch, _ in self._driver.swarm.downloader.inventory.places(name))
+                newest = max(patches, key=lambda patch: patch.version, default=None)
+                if newest is not None and newest.attempt not in self._begun:
+                    self._begin(newest.attempt)
             case HeadMoved(stream):
                 self._note(gossip.manifests.get(gossip.head_digest(stream) or b""), TimelineEvent.ANNOUNCED)
             case RouteReady(_, route) if route:

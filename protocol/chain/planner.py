@@ -17,7 +17,7 @@ from ..gossip.state import Gossip
 from ..ids import digest
 from ..swarm.effects import Effect, RouteReady
 from ..swarm.patch_state import PatchState
-from ..swarm.peer import PeerState
+from ..swarm.peer import PeerState, offered_by
 from ..wire.manifest import NodeRecord, Route, Subject, Transition
 from .shortest_path import plan_route
 
@@ -176,7 +176,12 @@ class ChainPlanner:
         """Plan a stream at the next `plan_due`, so that a burst of records causes only one plan."""
         if stream not in self.following or not self.following[stream].window:  # a long download is planned each second
             self._stale.setdefault(stream, now_s)
-        self._unread.pop(stream, None)
+
+    def plan_without(self, patch: Transition) -> None:
+        """Plan a stream at once if its chain has a patch that is no longer announced."""
+        following = self.following.get(patch.stream)
+        if following is not None and patch.attempt in _attempts(following.route or ()):
+            self.plan(patch.stream)
 
     def due_s(self) -> float:
         """Return since when a plan has been pending, or infinity."""
@@ -482,22 +487,29 @@ class ChainPlanner:
         ]
 
     def _without_metadata(self, stream: str) -> list[PatchState]:
-        """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted.
+        """Return the next multi-part patches whose metadata a seeding node fetches: the newest that are on offer.
 
-        Only the latest version counts, and those in which this node had a part.
+        Only the latest version counts, and those in which this node had a part, unless retention may have deleted them.
+        A restored head had a part in all, and needs their metadata to relay or mirror them.
         """
         own, latest = self.own_record(), self._gossip.head_digest(stream)
-        node = digest(own.node_key) if own else b""
-        patches = [
-            each
-            for each in self._gossip.routes(stream)
-            if len(each.parts) > 1 and each.attempt in self._patches
-            if each.target == latest or any(part.node == node for part in each.parts)
+        node, known = digest(own.node_key) if own else b"", self._gossip.routes(stream)
+        first = max((each.order for each in known if each.kind in (Route.FULL, Route.SKIP)), default=(0, 0))
+        states = [
+            state
+            for each in known
+            if (state := self._patches.get(each.attempt)) and state.version >= first and state.missing_meta()
+            if len(each.parts) > 1 and (each.target == latest or any(part.node == node for part in each.parts))
         ]
-        shortcuts = (each for each in self._gossip.routes(stream) if each.kind in (Route.FULL, Route.SKIP))
-        first = max(((each.epoch, each.version) for each in shortcuts), default=(0, 0))
-        states = (self._patches[each.attempt] for each in patches)
-        return [state for state in states if state.version >= first and state.missing_meta()]
+        if len(states) <= _AHEAD:
+            return states
+        newest, *older = sorted(states, key=lambda state: state.version, reverse=True)
+        peers, mirrored = self._peers.values(), self.mirrored.get(stream, ())
+        trusted = (state for state in older if state.missing_meta() & offered_by(peers, state.attempt).meta)
+        in_mirror = (state for state in older if state.attempt in mirrored)
+        doubtful = (state for state in older if not self._lacks_metadata_offer(state.attempt))
+        chosen = itertools.islice(itertools.chain([newest], trusted, in_mirror, doubtful), _AHEAD)
+        return list({state.attempt: state for state in chosen}.values())
 
     def unavailable(self, stream: str) -> tuple[PatchState, int] | None:
         """Return the first planned patch with chunks that neither a peer nor the mirror offers, and their count."""

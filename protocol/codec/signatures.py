@@ -61,6 +61,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (batches.place_segments, (pairs, i64, i64, i64, pairs)),
         (merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
         (merge.list_steps, (pairs, pairs, pairs, pairs, i64)),
+        (merge.split_runs, (pairs, _I64, _I64, _I64, _I64, pairs)),
         (stepping.move_rows, (pairs, scratch(types.uint64))),
         (write_records, (chunk, events)),
         (encode_ranges, (chunk, events, pairs, _I64, _I64)),

@@ -169,7 +169,7 @@ class Downloader:
         """Drop a patch whose record has left the gossip window. No host needs chunks that old."""
         if isinstance(body, Transition):
             self.give_up(body.attempt)
-            self.planner.plan(body.stream)
+            self.planner.plan_without(body)
 
     def add_index_page(self, signed: bytes, sender: int, now_s: float) -> None:
         """Add an index page received on connection `sender`, or created locally if that is -1."""

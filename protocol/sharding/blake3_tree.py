@@ -96,6 +96,6 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     return [
         (blake3_parents, (number,) * 4),
         (_hash_runs, (number, numbers, numbers, number, number)),
-        (hash_each_run, (types.int64[:, ::1], values, types.uint64[::1], number)),
+        (hash_each_run, (types.int64[:, ::1], values, types.uint64[::1], types.int64[::1], number)),
         (_join, (numbers, numbers, values, number, numbers, values, number)),
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
@@ -20,7 +21,7 @@ class ChunkMap:
 
     def __init__(self) -> None:
         self._first: dict[bytes, int] = {}
-        self._more: dict[bytes, list[int]] = {}  # further positions: patches share unchanged metadata
+        self._more: dict[bytes, OrderedDict[int, None]] = {}  # further positions: patches share unchanged metadata
         self._numbers: dict[bytes, int] = {}  # by publish ID
         self._patches: dict[int, PatchState] = {}
         self._count = 0
@@ -48,18 +49,20 @@ class ChunkMap:
             self._patches[number] = patch
         code = number << _ORDINAL_BITS | ordinal
         if self._first.setdefault(name, code) != code:
-            self._more.setdefault(name, []).append(code)
+            self._more.setdefault(name, OrderedDict())[code] = None
 
     def remove(self, patch: PatchState, entries: Iterable[tuple[int, tuple[bytes, int]]]) -> None:
         """Remove positions of a patch, given as (chunk index, (name, size))."""
         base = self._numbers.get(patch.attempt, 0) << _ORDINAL_BITS
         for ordinal, (name, _) in entries:
-            if name in self._more:
-                codes = [code for code in (self._first[name], *self._more.pop(name)) if code != base | ordinal]
-                self._first[name] = codes[0]
-                if codes[1:]:
-                    self._more[name] = codes[1:]
-            elif self._first.get(name) == base | ordinal:
+            code = base | ordinal
+            if more := self._more.get(name):
+                if self._first[name] == code:
+                    self._first[name] = code = next(iter(more))
+                more.pop(code, None)
+                if not more:
+                    del self._more[name]
+            elif self._first.get(name) == code:
                 del self._first[name]
 
     def forget(self, patch: PatchState) -> None:

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from patchswarm.daemon.client.client import Client
+from patchswarm.storage.ram_folder import RamFolder
 
 COMMAND = Path(sys.executable).parent / "patchswarm"
 """The command of the environment that runs this script, whatever PATH says."""
@@ -170,6 +171,9 @@ class LocalFleet:
         with ThreadPoolExecutor(len(self.nodes) or 1) as pool:
             # Every one is ended, whatever another says; a daemon that ended by itself is an error too.
             ends = [pool.submit(node.kill if kind else node.stop) for node in self.nodes.values()]
+        for pattern in "*/slots/*", "*/slots/.shares/*":  # deleting the homes would leave these in RAM
+            for folder in self.root.glob(pattern):
+                RamFolder(folder).free()
         for end in ends:
             end.result()
 

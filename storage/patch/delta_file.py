@@ -63,6 +63,9 @@ class TensorTable:
         self._limit_bytes = max(int(self.sizes.sum()), 1 << 16)
         self.entries = [_entries(each, f"U{8 * each.width}" if relative else each.values_dtype) for each in tensors]
         self.listed = [_json(_json({each.name: (each.dtype, each.shape)})[1:-1])[1:-1] for each in tensors]
+        texts = (listed + entry % ((0,) * 6) for listed, entry in zip(self.listed, self.entries, strict=True))
+        self.text_bytes = np.array([len(text.encode()) for text in texts], np.int64)
+        """The bytes that each tensor takes in a header if its numbers have one digit."""
 
     def check_size(self, size_bytes: int) -> None:
         """Raise LoadInFullError if a delta with so many bytes of indices and values is not worth making."""
@@ -91,6 +94,32 @@ def storing(folder: Path) -> Iterator[None]:
         raise StorageError(f"{folder}: a delta cannot be written: {error.strerror}") from error
 
 
+def _arranged(table: TensorTable, counts: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the (2, n) offsets in the body, and the numbers that fill the changed tensors' entries."""
+    sizes = counts * table.widths
+    order, ends = (-table.widths).ravel().argsort(kind="stable"), np.empty(sizes.size, np.int64)
+    ends[order] = np.cumsum(sizes.ravel()[order])
+    starts = ends.reshape(sizes.shape) - sizes
+    return starts, np.stack((np.broadcast_to(counts, sizes.shape), starts, starts + sizes))[:, :, counts > 0].T.ravel()
+
+
+def _metadata(words: Mapping[str, str], listed: str) -> str:
+    return _json({**words, "tensors": "{"})[:-2] + listed + '}"}'
+
+
+def delta_file_bytes(table: TensorTable, counts: NDArray[np.int64], words: Mapping[str, str]) -> int:
+    """Return the size of a delta's file without making its header. Raises LoadInFullError if it would be too large."""
+    body_bytes, changed = int((counts * table.widths).sum()), int(np.count_nonzero(counts))
+    table.check_size(body_bytes)
+    more_digits = (10 ** np.arange(1, 19)).searchsorted(_arranged(table, counts)[1], "right").sum()
+    text_bytes = len(encode_header("", _metadata(words, "," * (changed - 1))))
+    text_bytes += int(table.text_bytes[counts > 0].sum() + more_digits)
+    text_bytes += -text_bytes % LENGTH_BYTES
+    if text_bytes > MAX_HEADER_BYTES:
+        raise LoadInFullError(f"{changed} tensors have changed, more than a delta's header can list: load in full")
+    return LENGTH_BYTES + text_bytes + body_bytes
+
+
 @contextmanager
 def delta_file(
     table: TensorTable, counts: NDArray[np.int64], folder: Path, words: Mapping[str, str]
@@ -100,17 +129,11 @@ def delta_file(
     The widest entries come first, so that all are aligned; within a width, indices precede values. The file is closed
     only if the context fails. Raises LoadInFullError, NoSpaceError and StorageError.
     """
-    sizes = counts * table.widths
-    table.check_size(int(sizes.sum()))
-    order, ends = (-table.widths).ravel().argsort(kind="stable"), np.empty(sizes.size, np.int64)
-    ends[order] = np.cumsum(sizes.ravel()[order])
-    starts, changed = ends.reshape(sizes.shape) - sizes, np.flatnonzero(counts).tolist()
-    numbers = np.stack((np.broadcast_to(counts, sizes.shape), starts, starts + sizes))[:, :, changed].T.ravel()
-    metadata = _json({**words, "tensors": "{"})[:-2] + ",".join(map(table.listed.__getitem__, changed)) + '}"}'
+    delta_file_bytes(table, counts, words)
+    (starts, numbers), changed = _arranged(table, counts), np.flatnonzero(counts).tolist()
+    metadata = _metadata(words, ",".join(map(table.listed.__getitem__, changed)))
     entries = "".join(map(table.entries.__getitem__, changed)) % tuple(numbers.tolist())
     header = frame_header(encode_header(entries, metadata))
-    if len(header) > LENGTH_BYTES + MAX_HEADER_BYTES:
-        raise LoadInFullError(f"{len(changed)} tensors have changed, more than a delta's header can list: load in full")
     with storing(folder):
         out = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 -- the caller's
         try:

@@ -1,6 +1,6 @@
 """Read, hash, compare and encode consecutive blocks of a checkpoint in one call without the GIL.
 
-New bytes pass through one buffer of a tile, and are hashed and compared while they are in the core's own cache. The
+New bytes are taken one tile at a time, and are hashed and compared while they are in the core's own cache. The
 caller chooses the I/O, as the addresses of two C functions, `read` and `ask`, either of which may be 0:
 
     neither        the file's bytes are in memory, at BASE
@@ -24,10 +24,12 @@ from ...protocol.codec.encode.events import (
     MANY_EVENTS,
     OFFSET,
     PIECES,
+    REGION,
     SCANNED,
     TILE_BYTES,
     WIDTH,
     Events,
+    rebuild_piece,
     scan_range,
 )
 from ...protocol.codec.encode.sparse import RECORDS_END, ROOM, OpenChunk, write_records
@@ -54,7 +56,6 @@ REQUEST_BYTES: Final = 24
 """A request for a block is its FILE, START and SIZE, as three int64."""
 
 _TRIES: Final = 3  # a signal may interrupt a call
-_AHEAD_BYTES: Final = 8 * LEAF_BYTES
 _ZERO, _ONE = np.int64(0), np.int64(1)  # numba would compile a kernel again for each literal argument
 
 # What follows the tile in a window's buffer.
@@ -115,7 +116,7 @@ class Window(NamedTuple):
     old_files: NDArray[np.int64]
     buffer: NDArray[np.uint8]
     batch: NDArray[np.uint8]
-    """Keeps a batch of requested blocks, so that none is requested twice. They must have no SKIP or EXTRA."""
+    """Receives the ranges that requested blocks leave, so that none is requested twice. They have no SKIP or EXTRA."""
 
 
 @leaf_kernel
@@ -223,8 +224,11 @@ def _sum_events(events: Any, since: int, bits: int) -> Any:
 @helper
 def _scan(
     shared: Any, window: Any, events: Any, number: Any, index: Any, at: Any, size: Any, old: Any, new: Any
-) -> None:
-    """Run `scan_range` on `size` bytes from byte `at` of region `index` in block `number`, and update its sum."""
+) -> Any:
+    """Run `scan_range` on `size` bytes from byte `at` of region `index` in block `number`, and update its sum.
+
+    Returns False if the range was left.
+    """
     kind = shared.regions[index, KIND]
     found, compared, bits = events.counts[FOUND], events.elements[kind], KINDS[kind, ELEMENT_BITS]
     scan_range(events, index, kind, at, size, old, new)
@@ -237,6 +241,7 @@ def _scan(
         shared.sums[number + index] += _sum_events(events, found, bits)
     elif mode == FROM_PARENT:  # too much changed for events
         shared.sums[number + index] += _sum_at(window, new, at, size, bits) - _sum_at(window, old, at, size, bits)
+    return events.elements[kind] > compared
 
 
 @helper
@@ -250,7 +255,7 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
     file, start, size, index = block[FILE], block[START], block[SIZE], block[FIRST_REGION]
     handle, base, small = window.files[file, HANDLE], window.files[file, BASE], buffer + _SMALL_AT
     states, check = array_at(buffer + _STATES_AT, 2 * STATE_WORDS, np.uint64), start_of(shared.checks[number])
-    kept = start_of(window.batch) + events.counts[SCANNED]
+    kept, base = start_of(window.batch) + events.counts[SCANNED], base if ask else base + start
     if ask:
         copy_bytes(small, start_of(block), REQUEST_BYTES)
         if not (_transfer(ask, handle, small, REQUEST_BYTES, _ZERO) and _transfer(read, handle, small, _ONE, _ZERO)):
@@ -263,13 +268,10 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
     at = 0
     while at < size:
         length = TILE_BYTES if size - at >= TILE_BYTES + LEAF_BYTES else size - at
-        tile = kept + at if ask else buffer if read else base + start + at
-        if ask:
-            copy_bytes(tile, base + at, length)
-        elif read and not _transfer(read, handle, tile, min(length + STRADDLE, size + block[EXTRA] - at), start + at):
+        tile, wanted = buffer if read and not ask else base + at, min(length + STRADDLE, size + block[EXTRA] - at)
+        if tile == buffer and not _transfer(read, handle, tile, wanted, start + at):
             return UNREADABLE
-        values, ahead = buffer + _VALUES_AT + at // LEAF_BYTES * VALUE_BYTES, tile + _AHEAD_BYTES
-        ahead = twin_address + at if twin >= 0 else ahead
+        values, ahead = buffer + _VALUES_AT + at // LEAF_BYTES * VALUE_BYTES, twin_address + at if twin >= 0 else tile
         if len(shared.digests):
             blake3_leaves_fetching(tile, length, at // LEAF_BYTES, np.int64(length == size), values, ahead)
         _add_to_checksum(states[:STATE_WORDS], tile, at, length, size, check)
@@ -283,7 +285,8 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
             if first < last:
                 old, new = _old_address(shared, window, region, block, twin), tile + region[START] - start - at
                 old = old + first if old else 0
-                _scan(shared, window, events, number, index, first, last - first, old, new + first)
+                if not _scan(shared, window, events, number, index, first, last - first, old, new + first) and ask:
+                    copy_bytes(kept + new + first - base, new + first, last - first)
             if last < region[SIZE]:
                 break
             index += 1
@@ -325,7 +328,12 @@ def encode_blocks(
             if scanned + following <= MAX_RECORD_BYTES and events.counts[FOUND] < MANY_EVENTS:
                 continue
         before, first, last_first = chunk.counts[RECORDS_END], number, first
+        pieces = events.pieces[: events.counts[PIECES]]
         has_room = write_records(chunk, events)
+        if ask and (events.counts[LEFT] or not has_room):  # a piece may have been left, or may be yet
+            origin = start_of(window.batch) - blocks[last_first, START]
+            for piece in pieces:
+                rebuild_piece(events, piece, origin + shared.regions[piece[REGION], START] + piece[OFFSET])
         added = chunk.counts[RECORDS_END] - before
         window.files[file, PATCH_BYTES] += added
         if not has_room or before + 5 * added // 2 > chunk.counts[ROOM]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
@@ -17,7 +18,6 @@ from ...protocol.codec.kernels.memory import address_of
 from ...protocol.dtypes import BITS, Kind
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import LoadInFullError
 from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
@@ -35,10 +35,10 @@ _Ints = NDArray[np.int64]
 
 def needs_slot(layout: Layout) -> bool:
     """Whether a delta needs bytes that no log has: a packed nibble's neighbour, or a complex number's other half."""
-    return bool(tensors_of(layout).derived(_Tiles).partial.any())
+    return bool(tensors_of(layout).derived(Tiles).partial.any())
 
 
-class _Tiles:
+class Tiles:
     """The result of `tensors_of`, cut into rows of (tensor, first byte, end byte)."""
 
     def __init__(self, layout: Layout, *, relative: bool = False) -> None:
@@ -55,45 +55,51 @@ class _Tiles:
         self.rows = np.column_stack((owners, starts, np.minimum(starts + merge.TILE_BYTES, self.table.sizes[owners])))
 
 
-def _relative_tiles(layout: Layout) -> _Tiles:
-    return _Tiles(layout, relative=True)
+class Listing(ABC):
+    """Lists what some patches change in the tensors of `start`, tile by tile, and writes that as a delta.
 
+    A patch is given as its layout and its runs, each of which begins with its region.
+    """
 
-class _Listing:
-    """Lists what some logs change in the tensors of `start`, tile by tile, and writes that as a delta."""
-
-    def __init__(self, start: Layout, tiles: _Tiles, logs: Sequence[ChangeLog], threads: int) -> None:
+    def __init__(self, start: Layout, tiles: Tiles, patches: Sequence[tuple[Layout, _Ints]], threads: int) -> None:
         self._start = start
         self._tiles = tiles
         self._threads = threads
-        self._logs = logs
-        runs = np.concatenate([np.empty((0, 8), np.int64), *map(self._runs_of, logs)])
+        runs = np.concatenate([np.empty((0, 8), np.int64), *(self._in_tensors(*patch) for patch in patches)])
         runs = runs[runs[:, 0].argsort(kind="stable")]
         bounds = np.searchsorted(runs[:, 0], np.arange(len(tiles.names) + 1))
         self._runs = np.ascontiguousarray(runs[:, 1:])
         index_widths, widths = tiles.table.widths
         self._tensors = np.column_stack((widths, index_widths, bounds[:-1], bounds[1:], 0 * widths, 0 * widths))
 
-    def _runs_of(self, log: ChangeLog) -> _Ints:
-        """Return a log's runs in tensors, in order of offset. Each row begins with the tensor's number."""
-        described = np.empty((len(log), 4), np.int64)
-
-        def describe(number: int) -> None:
-            batch: Batch = log.batch(number)
-            positions = 0 if batch.positions is None else address_of(batch.positions)
-            described[number] = BITS[batch.kind], positions, address_of(batch.new), batch.new.size
-
-        for_each(describe, range(len(log)), self._threads)
-        regions, rows = tensor_regions(self._start, log.layout), log.segments()
-        numbers = np.full(max(regions.max(initial=0), rows[:, 0].max(initial=0)) + 1, -1)
+    def _in_tensors(self, layout: Layout, runs: _Ints) -> _Ints:
+        """Return a patch's runs in tensors, in order of offset. Each row begins with the tensor's number."""
+        regions = tensor_regions(self._start, layout)
+        numbers = np.full(max(regions.max(initial=0), runs[:, 0].max(initial=0)) + 1, -1)
         numbers[regions] = np.arange(len(regions))
-        batches = described[rows[:, 3]]
-        runs = np.column_stack((numbers[rows[:, 0]], rows[:, 1:3], rows[:, 4] * 8 // batches[:, 0], batches))
-        runs = runs[(runs[:, 0] >= 0) & (batches[:, 3] > 0)]
+        runs[:, 0] = numbers[runs[:, 0]]
+        runs = runs[(runs[:, 0] >= 0) & (runs[:, 1 + merge.EVENTS] > 0)]
         return runs[runs[:, 1].argsort(kind="stable")]
 
-    def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
-        merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
+    @abstractmethod
+    def _list(self, tiles: _Ints, targets: _Ints, counts: _Ints) -> None:
+        """Call a kernel of `merge`."""
+
+    @abstractmethod
+    def _check_source(self) -> None:
+        """Raise LoadInFullError if the runs may have been read wrongly."""
+
+    def _count(self, tiles: _Ints, check: Callable[[], None]) -> _Ints:
+        counts, nowhere = np.empty(len(tiles), np.int64), np.empty((0, 2), np.int64)
+        self._spread(lambda some: self._list(tiles[some], nowhere, counts[some]), tiles[:, 2] - tiles[:, 1], check)
+        return counts
+
+    def _places(self, tiles: _Ints, counts: _Ints, starts: _Ints) -> _Ints:
+        """Return (2, n) places for the indices and values of all tiles of some tensors, which begin at `starts`."""
+        owners, before = tiles[:, 0], np.cumsum(counts) - counts
+        before -= before[np.arange(len(tiles)) - tiles[:, 1] // merge.TILE_BYTES]
+        places: _Ints = starts[:, owners] + before * self._tiles.table.widths[:, owners]
+        return places
 
     def _words(self, counts: _Ints) -> dict[str, str]:  # noqa: ARG002
         """Return more metadata, given how many elements of each tensor have changed."""
@@ -114,18 +120,13 @@ class _Listing:
     def write(self, folder: Path, words: Mapping[str, str], check: Callable[[], None] = lambda: None) -> IO[bytes]:
         """Return the delta as `write_delta` does. `check` is called between steps, and may raise to end the work."""
         rows, firsts, table = self._tiles.rows, self._tiles.firsts, self._tiles.table
-        counts, nowhere = np.empty(len(rows), np.int64), np.empty((0, 2), np.int64)
-        self._spread(lambda tiles: self._list(tiles, nowhere, counts[tiles]), rows[:, 2] - rows[:, 1], check)
-        before = np.concatenate(([0], np.cumsum(counts)))
-        changed = np.diff(before[firsts])
+        counts = self._count(rows, check)
+        changed = np.diff(np.concatenate(([0], np.cumsum(counts)))[firsts])
         with delta_file(table, changed, folder, {**words, **self._words(changed)}) as (out, starts):
-            widths = table.widths[:, rows[:, 0]]
-            offsets = starts[:, rows[:, 0]] + (before[:-1] - before[firsts[rows[:, 0]]]) * widths
-            sizes = counts * widths
+            offsets, sizes = self._places(rows, counts, starts), counts * table.widths[:, rows[:, 0]]
             weights = np.maximum(rows[:, 2] - rows[:, 1], sizes.sum(axis=0) * (WORK_BYTES // _BUFFER_BYTES))
             self._spread(partial(self._write_tiles, out.fileno(), offsets, sizes), weights, check)
-            for log in self._logs:
-                log.check()
+            self._check_source()
             return out
 
     def _write_tiles(self, descriptor: int, offsets: _Ints, sizes: _Ints, tiles: slice) -> None:
@@ -137,12 +138,13 @@ class _Listing:
             return
         buffer, targets = np.empty(ends[-1], np.uint8), np.empty_like(ends)
         targets[order] = address_of(buffer) + ends - lengths
-        self._list(tiles, np.ascontiguousarray(targets.reshape(2, -1).T), np.empty(len(ends) // 2, np.int64))
+        rows = self._tiles.rows[tiles]
+        self._list(rows, np.ascontiguousarray(targets.reshape(2, -1).T), np.empty(len(ends) // 2, np.int64))
         for first, end in pairwise([0, *(np.flatnonzero(np.diff(places - ends + lengths)) + 1).tolist(), len(ends)]):
             write_at(Files(), descriptor, buffer[ends[first] - lengths[first] : ends[end - 1]].data, int(places[first]))
 
 
-class LoggedDelta(_Listing):
+class LoggedDelta(Listing):
     """The elements that `changes` write. `old` and `new` are the two versions' slots, which the caller holds.
 
     `new` is read only if `needs_slot` says so. Without `old`, the delta also lists elements that were written but ended
@@ -159,7 +161,9 @@ class LoggedDelta(_Listing):
         compared: Collection[str] | None = None,
     ) -> None:
         layout = changes.source.layout
-        super().__init__(layout, tensors_of(layout).derived(_Tiles), changes.logs, threads)
+        patches = [(log.layout, _runs_of(log, threads)) for log in changes.logs]
+        super().__init__(layout, tensors_of(layout).derived(Tiles), patches, threads)
+        self._logs = changes.logs
         self._owners: list[object] = []
         is_partial = self._tiles.partial
         if new is None and is_partial.any():
@@ -179,31 +183,23 @@ class LoggedDelta(_Listing):
         self._owners.append(owner)
         return addresses
 
+    def _list(self, tiles: _Ints, targets: _Ints, counts: _Ints) -> None:
+        merge.list_changes(tiles, self._tensors, self._runs, targets, counts)
 
-class RelativeDelta(_Listing):
-    """The sum of the steps in `logs`, which come from `decode_steps` and lead on from a version with `layout`.
+    def _check_source(self) -> None:
+        for log in self._logs:
+            log.check()
 
-    `sums` has the signed table of the first version and that of the last. Writing raises LoadInFullError if they differ
-    for a tensor without steps, since no reader would check that one.
-    """
 
-    def __init__(
-        self, layout: Layout, logs: Sequence[ChangeLog], sums: Sequence[NDArray[np.uint64]], threads: int = 1
-    ) -> None:
-        tiles = tensors_of(layout).derived(_relative_tiles)
-        if (wrong := tiles.bits > 8 * tiles.table.widths[1]).any():
-            raise LoadInFullError(f"tensor {tiles.names[wrong.argmax()]!r} is encoded in larger units than its dtype")
-        super().__init__(layout, tiles, logs, threads)
-        ends = layout, logs[-1].layout if logs else layout
-        self._sums = [table[tensor_regions(layout, end)] for table, end in zip(sums, ends, strict=True)]
+def _runs_of(log: ChangeLog, threads: int) -> _Ints:
+    described = np.empty((len(log), 4), np.int64)
 
-    def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
-        merge.list_steps(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
+    def describe(number: int) -> None:
+        batch: Batch = log.batch(number)
+        positions = 0 if batch.positions is None else address_of(batch.positions)
+        described[number] = BITS[batch.kind], positions, address_of(batch.new), batch.new.size
 
-    def _words(self, counts: _Ints) -> dict[str, str]:
-        (before, after), changed = self._sums, counts > 0
-        if (wrong := (before != after) & ~changed).any():
-            name = self._tiles.names[wrong.argmax()]
-            raise LoadInFullError(f"the signed sum of tensor {name!r} has changed, but no patch changes the tensor")
-        columns = {"kinds": self._tiles.kinds, "from_sums": before.astype(">u8"), "to_sums": after.astype(">u8")}
-        return {key: column[changed].tobytes().hex() for key, column in columns.items()}
+    for_each(describe, range(len(log)), threads)
+    rows = log.segments()
+    batches = described[rows[:, 3]]
+    return np.column_stack((rows[:, :3], rows[:, 4] * 8 // batches[:, 0], batches))

@@ -10,7 +10,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Container, Iterable, Iterator, Sequence
-from itertools import repeat
+from itertools import islice, repeat
 from pathlib import Path
 from typing import Final
 
@@ -20,9 +20,11 @@ import xxhash
 
 from ...protocol.codec.decode.apply import Views
 from ...protocol.codec.kernels.memory import address_of
+from ...protocol.sharding.records import BATCH_BYTES
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
+from ..ram_folder import RamFolder
 from ..undo_record import Undo
 from .pieces import ExtentIndex, ShareReader, checksum
 from .spool import Spool
@@ -45,6 +47,8 @@ class State(msgspec.Struct, frozen=True):
     """The batches' element sums, from `pack_sums`. An earlier release kept none."""
     extents: str = ""
     """The name of the batches' `ExtentIndex`. Releases up to 0.3.0 kept none."""
+    nodes: int = 0
+    """How many nodes the publish had, with the head, or 0 if that is unknown."""
 
 
 def pack_sums(sums: dict[str, bytes]) -> bytes:
@@ -61,6 +65,23 @@ def _intact(log: Iterable[bytes]) -> Iterator[bytes]:
         yield body
 
 
+def leave_ram(data: Path) -> None:
+    """Move a share that no daemon uses to disk. The memory is freed even on a kill, OSError or NoSpaceError."""
+    if (place := RamFolder(data)).is_in_ram:
+        batches = {}
+        for path in islice(data.glob("*"), _KEPT_MAPPINGS * 3):
+            with contextlib.suppress(OSError), path.open("rb") as file:
+                batches[path.name] = map_array(file.fileno(), file.seek(0, 2), writable=False)
+        try:
+            place.check_disk()
+        finally:
+            place.free()
+        data.mkdir(mode=0o700)
+        while batches:
+            key, batch = batches.popitem()
+            (data / key).write_bytes(batch.data)
+
+
 class Baseline:
     """One stream's share: the batches in `data`, and the bookkeeping in `folder`.
 
@@ -70,6 +91,9 @@ class Baseline:
     def __init__(self, folder: Path, data: Path) -> None:
         self.folder = folder
         self._data = data
+        self._place = RamFolder(data)
+        with contextlib.suppress(OSError):  # the next publish reports it
+            self._place.open()
         self.scratch = data / _SCRATCH
         """Takes the batches of a `ParentDraft`."""
         self.is_checked = False
@@ -89,6 +113,7 @@ class Baseline:
 
     def rewind(self, attempt: bytes) -> None:
         """Prepare to encode against the version with this publish id, undoing a publish that did not become it."""
+        self._place.heal()
         for folder in (self.folder, self._data):
             with named(folder):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -109,6 +134,22 @@ class Baseline:
         }
         sums = next(_intact([state.sums]), None) if stored else None
         self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
+
+    def settle(self, model_bytes: int, nodes: int, *, may_use_ram: bool) -> None:
+        """After `rewind`, move the share to RAM if it fits, and otherwise to disk. Raises OSError."""
+        held_bytes = min(len(self._checksums) * BATCH_BYTES, model_bytes)
+        # `nodes` counts the head, which may have no rank. A share from as many nodes already reflects that.
+        is_known = held_bytes and nodes == self.committed.nodes
+        size_bytes = max(held_bytes, model_bytes // (nodes if is_known else max(nodes - 1, 1)))
+        is_wanted = may_use_ram and self._place.belongs_in_ram(size_bytes, held_bytes)
+        if is_wanted != self._place.is_in_ram:
+            self._mapped, self._addresses = {}, {}
+            with self._place.moving() as switch:
+                switch()
+
+    def is_costly(self) -> bool:
+        """After `settle`, return whether the step will rewrite a large share on a disk."""
+        return self._place.is_costly(len(self._checksums) * BATCH_BYTES)
 
     def prepare(self, state: State, index: ExtentIndex | None = None) -> None:
         """Record a finished part, and where its batches lie in its version."""
@@ -241,6 +282,7 @@ class Baseline:
     def destroy(self) -> None:
         """Delete everything."""
         self._mapped, self._addresses, self.pending, self.committed = {}, {}, State(), State()
+        self._place.free()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
 

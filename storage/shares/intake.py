@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from ...protocol.codec.decode.batches import first_at_least
 from ...protocol.codec.encode.events import KIND, LEFT, OFFSET, OLD, REGION, SIZE, Events
 from ...protocol.codec.encode.sparse import NEW, PAYLOAD_BYTES, OpenChunk, encode_ranges
+from ...protocol.codec.hashing.checksum_pair import PAIR_WORDS, begin_pair, finish_pair
 from ...protocol.codec.hashing.leaf_sum import SCRATCH_WORDS
 from ...protocol.codec.hashing.xxh3 import xxh3_128
 from ...protocol.codec.kernels.bits import kernel, leaf_kernel
@@ -97,6 +98,7 @@ class Work(NamedTuple):
     values: NDArray[np.uint32]
     leaf_sum: NDArray[np.uint64]
     scratch: NDArray[np.uint64]
+    pair: NDArray[np.int64]
 
     @classmethod
     def allocate(cls, batches: int, extents: int) -> Work:
@@ -105,7 +107,8 @@ class Work(NamedTuple):
         ranges, run = np.empty((extents, NEW + 1), np.int64), np.empty((1, 3), np.int64)
         values = np.empty((BLOCK_BYTES // LEAF_BYTES // 2, 8), np.uint32)
         leaf_sum, scratch = np.zeros(2 + SCRATCH_WORDS, np.uint64), np.empty(MOST_SUBTREES * _SUBTREE_BYTES, np.uint64)
-        return cls(np.zeros(_TOUCHING + 1, np.int64), held, apart, ranges, run, values, leaf_sum, scratch)
+        cursor, pair = np.zeros(_TOUCHING + 1, np.int64), np.zeros(PAIR_WORDS, np.int64)
+        return cls(cursor, held, apart, ranges, run, values, leaf_sum, scratch, pair)
 
 
 @leaf_kernel
@@ -132,9 +135,15 @@ def _accept(share: Any, cursor: Any) -> Any:
 
 
 @leaf_kernel
-def _hash(share: Any, work: Any, number: int, new: int) -> None:
-    """Zero the padding of a batch at the address `new`, and record its hashes."""
-    batch, scratch = share.batches[number], start_of(work.scratch)
+def _same_checksum(one: Any, other: Any) -> Any:
+    return one[0] == other[0] and one[1] == other[1]
+
+
+@leaf_kernel
+def _hash(share: Any, work: Any, number: int, new: int) -> Any:
+    """Zero the padding of a batch at the address `new`, and record its hashes. Return whether its parent is intact."""
+    batch, old, scratch = share.batches[number], share.olds[number], start_of(work.scratch)
+    begin_pair(work.pair, new, old if old > 0 else new, batch[BYTES])
     for row in range(batch[FIRST], batch[END]):
         extent = share.extents[row]
         start, end = new + extent[AT], new + extent[AT] + extent[SIZE]
@@ -146,15 +155,10 @@ def _hash(share: Any, work: Any, number: int, new: int) -> None:
         copy_bytes(edges, start, low - start)
         copy_bytes(edges + low - start, high, end - high)
         work.run[0, 0], work.run[0, 1], work.run[0, 2] = extent[LEAF], low, high - low
-        size = hash_each_run(work.run, work.values, work.leaf_sum, scratch)
+        size = hash_each_run(work.run, work.values, work.leaf_sum, work.pair, scratch)
         copy_bytes(start_of(share.subtrees) + fetch_add(start_of(share.counts[SUBTREES_END:]), size), scratch, size)
-    xxh3_128(new, batch[BYTES], start_of(share.checksums[number]))
-
-
-@leaf_kernel
-def _has_checksum(address: int, size: int, checksum: Any, scratch: Any) -> Any:
-    xxh3_128(address, size, start_of(scratch))
-    return scratch[0] == checksum[0] and scratch[1] == checksum[1]
+    finish_pair(work.pair, start_of(share.checksums[number]), scratch)
+    return old > 0 and _same_checksum(work.scratch, share.expected[number])
 
 
 @leaf_kernel
@@ -164,8 +168,7 @@ def _examine(share: Any, work: Any, first: int, new: int) -> None:
     cursor[APART] = cursor[_ROWS] = cursor[_ROW] = cursor[_ROW_AT] = cursor[_TOUCHING] = 0
     for number in range(first, first + cursor[COUNT]):
         batch, old, at = share.batches[number], share.olds[number], new + (number - first) * BATCH_BYTES
-        _hash(share, work, number, at)
-        if old <= 0 or not _has_checksum(old, batch[BYTES], share.expected[number], work.scratch):
+        if not _hash(share, work, number, at):
             work.apart[cursor[APART]] = number
             cursor[APART] += 1
             continue
@@ -261,7 +264,8 @@ def is_reproduced(share: Any, work: Any) -> bool:
     """Return whether the share's bytes of the open chunk's batches have the checksums of the new ones."""
     for place in range(work.cursor[HELD]):
         number = work.held[place]
-        if not _has_checksum(share.olds[number], share.batches[number, BYTES], share.checksums[number], work.scratch):
+        xxh3_128(share.olds[number], share.batches[number, BYTES], start_of(work.scratch))
+        if not _same_checksum(work.scratch, share.checksums[number]):
             return False
     return True
 

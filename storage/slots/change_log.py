@@ -113,10 +113,6 @@ class ChangeLog:
         numbers, before = np.repeat(np.arange(len(counts)), counts), np.cumsum(rows[:, 2]) - rows[:, 2]
         return np.column_stack((rows, numbers, before - before[(np.cumsum(counts) - counts)[numbers]]))
 
-    def listed_bytes(self) -> int:
-        """Return the size of its changes as a list of 32-bit indices and values."""
-        return sum(entry.changed * (4 + width_bytes(entry.kind)) for entry in self._entries)
-
     def dense_regions(self) -> set[int]:
         """Return the regions in which it lists whole ranges, whether or not each element has changed."""
         return {region for entry in self._entries if entry.arrays == 1 for region in entry.segments[:, 0].tolist()}

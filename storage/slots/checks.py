@@ -18,7 +18,7 @@ import msgspec
 
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, VerifyStoppedError
-from ..files import Files, make_folders
+from ..files import Files
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .disk.directories import Directory
 from .disk.state import Phase, write_layout
@@ -102,7 +102,7 @@ class Auditor:
             gone = self._directories.vanished()
             for each in gone:
                 self._inventory.remove(each)
-            make_folders(self._files, self._directories.root)
+            self._directories.make_root()
             self.promote_twin()
             return [shown(each) for each in gone]
 
@@ -111,7 +111,7 @@ class Auditor:
         for each in self._directories.vanished():
             self._inventory.remove(each)
             self.on_modified(f"{each.path} was removed by another process")
-        make_folders(self._files, self._directories.root)
+        self._directories.make_root()
         self.promote_twin()
         for each in list(self._directories.all):
             self.check(each)

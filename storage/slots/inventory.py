@@ -291,7 +291,7 @@ class Inventory:
         for each in list(self.directories.all):
             if (self.is_tainted(each) and self.is_free(each)) or (self._is_deleted(each) and not self.is_held(each)):
                 self.remove(each)
-        while len(self.directories.all) > (1 if self.directories.on_demand else self._count):
+        while len(self.directories.all) > (1 if self.directories.keeps_one else self._count):
             free = [each for each in self.directories.all if self.is_free(each)]
             if not free:
                 return

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -29,7 +30,7 @@ from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .disk.directories import Directory
 from .disk.journal import Journal, Touched
 from .disk.relayout import Plan, plan, reshape
-from .disk.state import JOURNAL_NAME, STATE_NAME, Phase
+from .disk.state import JOURNAL_NAME, STATE_NAME, Phase, SlotState
 from .doubts import ANYWHERE, Damage
 from .inventory import Slot, shown
 from .leasing import Lease
@@ -38,6 +39,9 @@ from .write_watch import WriteWatch
 from .writer import SlotWriter
 
 __all__ = ["Lease", "Slot", "StreamSlots"]
+
+STANDBY_COMMITS: Final = 16
+"""After a reader and an update have met, a standby slot spares so many further updates a copy of the model."""
 
 
 class StreamSlots(SlotTable):
@@ -70,6 +74,45 @@ class StreamSlots(SlotTable):
         self._space = space = space or Space(self._files, margin_bytes=0)
         self._next = SetAside(space, directory, f"the next version of {stream}")
         """Space for the version that `begin` is making files for, or that it will."""
+        self.folder = self._directories.folder
+        self.prefers_one = False
+        self._standby_commits = 0
+
+    @property
+    def keeps_one(self) -> bool:
+        """Whether the next version overwrites the newest slot, unless that is being read and `count` allows another."""
+        return self.count == 1 or self._directories.keeps_one
+
+    def prefer_one(self) -> None:
+        """Keep a standby slot only while readers get in the way of updates. Call it before `open`."""
+        self.prefers_one = self._directories.skips_standby = True
+
+    def expect_readers(self) -> None:
+        """Note that a reader has met an update."""
+        with self._lock:
+            self._standby_commits, self._directories.skips_standby = STANDBY_COMMITS, False
+
+    def relocate(self) -> None:
+        """Move the slots from their directory to RAM or back, unless one is damaged. No version may begin meanwhile.
+
+        Readers keep the files that they have opened. Only the move to RAM can wait, and is left out for them.
+        Raises OSError and NoSpaceError.
+        """
+        may_wait = not self.folder.is_in_ram
+
+        def idle_states() -> list[SlotState] | None:
+            self.auditor.audit()
+            found = self._directories.all
+            is_busy = any(not each.is_whole or (may_wait and self.inventory.is_held(each)) for each in found)
+            return None if is_busy or self._building or self._directories.pending else [each.state for each in found]
+
+        with self.verifier.undisturbed():
+            if (before := idle_states()) is None:
+                return
+        with self.folder.moving() as switch, self.verifier.undisturbed():
+            if idle_states() == before:
+                switch()
+                self._directories.note_copied()
 
     def use_scratch(self, folder: Path) -> None:
         """Keep change logs, and the overflow of a large undo journal, in `folder`. Call it after `open`."""
@@ -115,7 +158,7 @@ class StreamSlots(SlotTable):
         """
         with self._lock:
             here = len(self._directories.all) + len(self._directories.pending)
-            has_spare = self._building is not None or here >= (1 if self.on_demand else self.count)
+            has_spare = self._building is not None or here >= (1 if self.keeps_one else self.count)
             if self._building is None:
                 self._next.keep(0 if has_spare else version_bytes)
 
@@ -179,6 +222,8 @@ class StreamSlots(SlotTable):
                     raise
                 return self._choose_in_place(only, layout, exclusive), None  # a snapshot overwrites every byte
         found = self.inventory.get(source)
+        if self._book.is_held(*found.order):
+            self.expect_readers()
         spare = self._spare_of(found)
         if spare is not None:
             self._check_space(plan(spare.layout, layout, same_bytes=True), 0)
@@ -193,7 +238,7 @@ class StreamSlots(SlotTable):
         return fill, found
 
     def _fits_in_place(self, found: Directory, layout: Layout) -> bool:
-        is_alone = self.count == 1 or (self.on_demand and not self.inventory.is_held(found))
+        is_alone = self.count == 1 or (self.keeps_one and not self.inventory.is_held(found))
         return is_alone and plan(found.layout, layout, same_bytes=True).is_minor
 
     def _choose_in_place(self, found: Directory, layout: Layout, exclusive: str) -> Callable[[SlotWriter], None]:
@@ -242,6 +287,7 @@ class StreamSlots(SlotTable):
             self.history.clear()
             self._next.give_back()
         self._directories.empty_trash()
+        self.folder.free()
         remove_tree(self._files, self.directory)
 
     def move_building(self, building: SlotWriter, layout: Layout) -> None:
@@ -339,6 +385,8 @@ class StreamSlots(SlotTable):
 
     def _check_space(self, change: Plan, freed_bytes: int) -> None:
         need = max(change.space_bytes() - freed_bytes, 0)
+        if need and self.folder.is_in_ram and 2 * need > self.folder.room_bytes():
+            raise SlotsBusyError(f"{self.directory} is in RAM, which cannot spare {need} bytes for another copy")
         self._next.keep(need)
 
     def commit_building(
@@ -364,6 +412,8 @@ class StreamSlots(SlotTable):
             # The version is committed: a catalog that cannot be written now is written by the next `expire`.
             with suppress(StorageError):
                 self.mark.raise_to(found)
+            self._standby_commits = max(self._standby_commits - 1, 0)
+            self._directories.skips_standby = self.prefers_one and not self._standby_commits
             self.inventory.collect()
         self._directories.empty_trash()
         return shown(found)

@@ -22,6 +22,7 @@ from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..block_table import block_table
 from ..checkpoint.mapped_files import MappedFiles
+from ..errors import NoSpaceError
 from ..files import Files, make_folders, remove_file, remove_tree
 from ..memory_map import prefault
 from ..parallel import for_each
@@ -201,6 +202,9 @@ class PartialCopy:
             elif path.is_dir() and path in sizes:
                 remove_tree(self._files, path)
         reused = [number for number, path in enumerate(sizes) if path.exists()]
+        new_bytes = layout.size - sum(layout.files[number].size for number in reused)
+        if new_bytes > (free_bytes := self._files.free_bytes(self.directory)):  # a part of it would fill the disk
+            raise NoSpaceError(f"{self.directory} has {free_bytes} bytes free and needs {new_bytes}: free some space")
 
         def create(number: int) -> None:
             # Under another name first: a file that is not fully allocated must never be mapped.

@@ -101,7 +101,7 @@ NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py"
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_fleet_events.py"]
-collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
+collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
 
 
 def pytest_generate_tests(metafunc):

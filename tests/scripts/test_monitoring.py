@@ -72,7 +72,13 @@ async def test_a_real_prometheus_reads_the_daemon_and_says_when_it_is_gone(head,
             (sample,) = found["result"]
             assert sample["metric"]["stream"] == STREAM
             assert sample["value"][1] == "1"
-            assert (await asked(session, "alerts"))["alerts"] == []
+            # On a busy machine, a scrape can exceed its 250 ms. The alert for that must clear by itself.
+            for _ in range(150):
+                if not (alerts := (await asked(session, "alerts"))["alerts"]):
+                    break
+                assert [each["labels"]["alertname"] for each in alerts] == ["PatchswarmDown"]
+                await asyncio.sleep(0.1)
+            assert alerts == []
 
             await head.stop()
             while not firing(await asked(session, "alerts")):  # noqa: ASYNC110 - another process

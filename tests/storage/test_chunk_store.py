@@ -33,6 +33,20 @@ def test_what_was_put_is_got(store):
     assert store.total_bytes == len(DATA)
 
 
+def test_a_chunk_leaves_the_page_cache_once_after_each_use(store, monkeypatch):
+    dropped = []
+    monkeypatch.setattr(chunk_store.os, "posix_fadvise", lambda *given: dropped.append(given))
+    store.put(NAME, DATA)
+    store.drop_idle_pages()
+    assert not dropped
+    monkeypatch.setattr(chunk_store, "IDLE_S", -1)
+    for uses in 1, 2:
+        store.drop_idle_pages()
+        store.drop_idle_pages()
+        assert len(dropped) == uses
+        assert store.get(NAME) == DATA
+
+
 def test_a_chunk_made_here_is_kept_under_its_name(store):
     assert store.add(DATA) == NAME
     assert store.get(NAME) == DATA

@@ -119,15 +119,15 @@ class Cluster:
                             return events
                         await asyncio.sleep(0.1)
 
-    async def publish_sharded(self, files, names=("head", "trainer"), label=""):
-        """Publish with one rank on each of these nodes, which take the regions in turn."""
-        return await asyncio.to_thread(self._publish_sharded, files, [self.nodes[name] for name in names], label)
+    async def publish_sharded(self, files, names=("head", "trainer"), label="", idle=0):
+        """Publish with one rank on each of these nodes. All but the first `idle` take the regions in turn."""
+        return await asyncio.to_thread(self._publish_sharded, files, [self.nodes[name] for name in names], label, idle)
 
-    def _publish_sharded(self, files, nodes, label):
+    def _publish_sharded(self, files, nodes, label, idle):
         with scan(self.folder(files)) as source:
             layout = source.layout
         placed, encoded = list(enumerate(layout.placed())), layout.encode()
-        shares = [placed[rank :: len(nodes)] for rank in range(len(nodes))]
+        shares = [[]] * idle + [placed[rank :: len(nodes) - idle] for rank in range(len(nodes) - idle)]
         with contextlib.ExitStack() as stack:
             ranks = [stack.enter_context(Channel(node.config.local.socket, STREAM, WAIT_S)) for node in nodes]
             granted = ranks[0].call(m.Begin(encoded, label, [node.driver.node for node in nodes]), m.Granted)

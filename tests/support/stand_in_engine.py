@@ -5,13 +5,16 @@ It prints one JSON line for its start, for each reload and for SIGTERM. With `--
 weights that it started on. It also fails as the JSON in the file of `--fail FILE` says, or else the key `fail` in the
 model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. `weights` lists the
 only versions on which it fails. With `--stall N`, a request for N tokens makes three, and then waits to be aborted.
+If the nodes are given a port to meet on, the first one comes up only after the others have read their weights.
 """
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -58,6 +61,18 @@ def fail_as_told(given):
         os._exit(told["exit"])
 
 
+def meet_other_nodes(given):
+    host, _, port = (given.dist_init_addr or f"{given.master_addr}:{given.master_port}").rpartition(":")
+    while port and given.node_rank:
+        with contextlib.suppress(ConnectionError), socket.create_connection((host, int(port))):
+            return
+        time.sleep(0.02)
+    if port:
+        with socket.create_server((host, int(port))) as server:
+            for _ in range(given.nnodes - 1):
+                server.accept()[0].close()
+
+
 async def run(given):
     sys.path.insert(0, str(TESTS))
     from aiohttp import web
@@ -95,6 +110,8 @@ async def run(given):
 
     if given.node_rank:
         say(rank=given.node_rank, weights=read_weights(given.model_path or given.model))
+    meet_other_nodes(given)
+    if given.node_rank:
         await asyncio.Event().wait()
 
     engine = Engine(given.model_path or given.model, os.environ.get("SGLANG_ADMIN_API_KEY", ""))
@@ -114,6 +131,9 @@ if __name__ == "__main__":
     parser.add_argument("model", nargs="?")
     parser.add_argument("--port", type=int)
     parser.add_argument("--node-rank", type=int, default=0)
+    parser.add_argument("--nnodes", type=int, default=1)
+    for name in ("--master-addr", "--master-port", "--dist-init-addr"):
+        parser.add_argument(name, default="")
     parser.add_argument("--exit", type=int)
     parser.add_argument("--stall", type=int)
     parser.add_argument("--hold", type=Path)

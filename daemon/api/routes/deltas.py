@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
 
-from ...client.connection import DESCRIPTOR
+from ...client.connection import ANY_FORM, DESCRIPTOR
 from ...client.errors import (
     InvalidRequestError,
     LoadInFullError,
@@ -20,7 +21,7 @@ from ...client.errors import (
     VersionNotReadyError,
 )
 from ...client.schemas import MAX_WAIT_S, Backlog, NextDelta, TensorSums
-from ..backend import LocalService
+from ..backend import LocalService, OpenDelta
 from ..ranges import serve_span, strong_etag
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
 from ..sendfile import FileSender, Span
@@ -160,20 +161,25 @@ class DeltaEndpoint:
 
     async def delta(self, call: Call[DeltaQuery, Nothing]) -> web.StreamResponse:
         """GET …/delta. The answer begins when the delta is made."""
-        query = call.query
-        async with self._service.open_delta(
-            call.stream, query.start, query.to, *query.doubts, **query.options
-        ) as opened:
-            headers = {
-                "Patchswarm-From": str(opened.start),
-                "Patchswarm-Epoch": str(opened.epoch),
-                "Patchswarm-Version": str(opened.version),
-                "Patchswarm-Proven": "true" if opened.proven else "false",
-            }
-            if DESCRIPTOR in call.request.headers:
-                response = web.StreamResponse(headers={**headers, DESCRIPTOR: "1"})
+        query, asked = call.query, call.request.headers.get(DESCRIPTOR)
+        open_delta = partial(
+            self._service.open_delta, call.stream, query.start, query.to, *query.doubts, **query.options
+        )
+        if asked is not None:
+            async with open_delta(mapped=True) if query.relative and asked == ANY_FORM else open_delta() as opened:
+                response = web.StreamResponse(headers={**_headers(opened), DESCRIPTOR: "1"})
                 if await self._sender.share(call.request, response, opened.descriptor, opened.voided):
                     return response
+        async with open_delta() as opened:
             etag = strong_etag(opened.start_manifest, "relative" if query.relative else "delta", opened.manifest)
             span = Span(opened.descriptor, 0, opened.size_bytes)
-            return await serve_span(call.request, self._sender, span, etag, headers, opened.voided)
+            return await serve_span(call.request, self._sender, span, etag, _headers(opened), opened.voided)
+
+
+def _headers(opened: OpenDelta) -> dict[str, str]:
+    return {
+        "Patchswarm-From": str(opened.start),
+        "Patchswarm-Epoch": str(opened.epoch),
+        "Patchswarm-Version": str(opened.version),
+        "Patchswarm-Proven": "true" if opened.proven else "false",
+    }

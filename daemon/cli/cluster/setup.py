@@ -70,9 +70,11 @@ def init(
 
     The head enrolls other nodes and publishes weights.
     """
+    from ...config.sizing import is_on_volume
     from ...pki import identity
 
     storage = _storage(home, slot_dir, model_bytes, is_head=True)
+    storage["baseline"] = "slot_dir" if slot_dir or is_on_volume(home.root) else "auto"
     config = identity.init(
         home, site=site, listen=listen, advertise=advertise, storage=storage, local=_local(socket), ca_dir=ca_dir
     )
@@ -162,6 +164,7 @@ def enroll(
 
     from ...net.offline_record import announce_enrolled
     from ...pki import enrollment
+    from ...runtime.signals import with_deferred_signals
 
     storage = _storage(home, slot_dir, model_bytes, is_head=False, rebuild=rebuild)
     with console.steps(quiet=quiet) as told:
@@ -179,7 +182,7 @@ def enroll(
             proxy=proxy,
             no_proxy=tuple(entry for each in no_proxy for entry in each.replace(",", " ").split()),
         )
-        joined = uvloop.run(joining)  # in the loop of Python 3.11, Ctrl-C during a connect can print a traceback
+        joined = uvloop.run(with_deferred_signals(joining))
         asyncio.run(announce_enrolled(home, joined))
     return joined.node_id, joined.config
 

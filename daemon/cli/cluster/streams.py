@@ -100,8 +100,9 @@ def _caught_up(client: Client) -> ClusterStreams:
     while (cluster := client.cluster_streams()).catching_up:
         if time.monotonic() > deadline_s:
             raise UnavailableError(
-                "this head was restored from a backup and reaches no peer",
-                remedy="start a peer, or delete the file 'restored' in the home if nothing happened after the backup",
+                "this head was restored from a backup and reaches no peer, or is still receiving their records",
+                remedy="start a peer and try again, or delete the file 'restored' in the home if nothing happened "
+                "after the backup",
             )
         time.sleep(0.2)
     return cluster

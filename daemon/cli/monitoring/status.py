@@ -139,7 +139,8 @@ def _print_streams(streams: list[StreamStatus]) -> None:
         for doubt in (each for each in s.doubts or () if each.at > time.time() - _DOUBTS_SHOWN_S):
             when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(doubt.at))
             click.echo(
-                f"{s.stream}: weights of versions {doubt.first[1]} to {doubt.last[1]} from before {when} are in doubt: "
+                f"{s.stream}: weights of versions {doubt.first[1] or 'up'} to {doubt.last[1]} "
+                f"that were read before {when} are in doubt: "
                 f"{console.printable(doubt.reason)}"
             )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -91,8 +92,8 @@ def inspect(
     """Show how much changes from one version to the next.
 
     Changed share overall, by dtype, by group of tensors and by exponent, how far values moved in ULP order, the size of
-    the patch, and how much of the size bound it reaches. Give --dirs, or --stream. Versions that are compared must be
-    held here: a lease keeps one, and so does 'patchswarm pull'.
+    the patch, and how much of the size bound it reaches. Give --dirs, or --stream. The newer version must be in a
+    slot. The older one is rebuilt in a temporary folder if it is not.
     """
     if bool(directories) == (stream is not None):
         raise click.UsageError("give either --dirs OLD NEW or --stream NAME")
@@ -124,9 +125,10 @@ def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | No
     known = client.versions(stream)
     held = [version.version for version in known if version.path or version.on_demand]
     steps = [(_before(known, number) if start is None else start, number) for number in sorted(numbers or held[:1])]
-    if not steps or any(old == new or old not in held or new not in held for old, new in steps):
+    gone = {old for old, _ in steps if old not in held} & {version.version for version in known}
+    if not steps or any(old == new or not (old in gone or old in held) or new not in held for old, new in steps):
         raise _not_held(stream, held, steps)
-    wanted = sorted({number for step in steps for number in step})
+    wanted = sorted({number for step in steps for number in step if number in held})
     if any(each.on_demand and each.version in wanted for each in known) and len(wanted) > client.node().slots:
         from ...errors import BadInputError
 
@@ -137,6 +139,10 @@ def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | No
         )
     with contextlib.ExitStack() as leases:
         paths = {number: leases.enter_context(client.lease(stream, number)).path for number in wanted}
+        for old in sorted(gone):
+            paths[old] = Path(leases.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")), f"v{old}")
+            click.echo(f"rebuilding version {old} in {paths[old]}", err=True)
+            client.pull(stream, paths[old], old)
         yield [Pair(f"{stream} {old}", f"{stream} {new}", paths[old], paths[new]) for old, new in steps]
 
 

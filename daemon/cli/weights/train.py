@@ -76,7 +76,7 @@ def train(
     from ....protocol.wire.enrollment import TokenError, decode_token
     from ...client.job import job_name
     from ...pki.publish_right import PublishRight
-    from ...serve.train import Training, seat_in
+    from ...serve.train import Training, free_memory, seat_in
     from ...telemetry import logs
 
     remedy = f"set {_TOKEN} to what 'patchswarm invite --publish STREAM' prints on the head"
@@ -98,7 +98,11 @@ def train(
             if not seat.home.is_initialised():
                 _join(text, seat.home, site or head_site, _with_port(listen), advertise)
             PublishRight(stream, token.issuer, job).save(seat.home.keys)
-        code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))
+        try:
+            code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))
+        finally:
+            if seat.is_owner:
+                free_memory(seat.home)
     raise click.exceptions.Exit(code)
 
 

@@ -12,6 +12,7 @@ import os
 import re
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -137,8 +138,16 @@ class DeltaCheck:
             if any(not deriving.isdisjoint(_enclosing(parameter)) for parameter in self._vectors[name]):
                 yield name
 
+    @cached_property
+    def _by_kind(self) -> dict[str, set[str]]:
+        names: dict[str, set[str]] = {}
+        for name, kind in self._kinds.items():
+            names.setdefault(kind, set()).add(name)
+        return names
+
     def _name_kinds(self, tensors: Collection[str], vectors: Iterable[str], *, reload: bool) -> set[str]:
-        kinds = {"", *(self._kinds.get(name, "") for name in tensors), *(self._patterns[name] for name in vectors)}
+        kinds = {kind for kind, names in self._by_kind.items() if not names.isdisjoint(tensors)}
+        kinds |= {"", *(self._patterns[name] for name in vectors)}
         return {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
 
     def has_new_caches(self) -> bool:

@@ -17,7 +17,9 @@ from ....protocol.codec.kernels.memory import array_at, frozen_at, load_at
 BLOCK: Final = 512
 """The number of changes that `locate` maps in one vectorised block."""
 _AHEAD: Final = 48
-"""How many writes ahead `scatter` prefetches."""
+"""How many elements ahead `exchange` prefetches."""
+_CACHED: Final = 1 << 10
+"""So many scattered writes are still in the CPU's cache when they are read back."""
 _OUTSIDE: Final = -(2.0**60)
 
 
@@ -106,29 +108,44 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
 
 
 @leaf_kernel
-def _scatter(span: Any, indices: Any, address: Any) -> None:
-    """Compute `span[indices] = values`. `address` must point to one value of `span`'s dtype per index."""
-    values, last = frozen_at(address, indices.size, span), indices.size - 1
-    for k in range(indices.size):
-        prefetch(span, indices[np.uint64(min(k + _AHEAD, last))])
-        span[np.uint64(indices[k])] = values[k]
+def _exchange(span: Any, indices: Any, values: Any, out: Any) -> None:
+    """Do the work of `exchange` for the dtype of `span`."""
+    new, held, last = frozen_at(values, indices.size, span), array_at(out, indices.size, span), indices.size - 1
+    for first in range(0, indices.size, _CACHED):
+        end = min(first + _CACHED, indices.size)
+        for k in range(first, end if values else first):
+            prefetch(span, indices[np.uint64(min(k + _AHEAD, last))])
+            span[np.uint64(indices[np.uint64(k)])] = new[np.uint64(k)]
+        for k in range(first, end if out else first):
+            if not values:
+                prefetch(span, indices[np.uint64(min(k + _AHEAD, last))])
+            held[np.uint64(k)] = span[np.uint64(indices[np.uint64(k)])]
 
 
 @leaf_kernel
-def scatter(span: Any, width: Any, indices: Any, values: Any) -> None:
-    """Compute `span[indices] = values` for integers of `width` bytes.
+def exchange(span: Any, width: Any, indices: Any, values: Any, out: Any) -> None:
+    """Compute `span[indices] = values` and then `out = span[indices]`, for integers of `width` bytes.
 
-    `values` is the address of one integer per index. `span` is an address from which every index reaches writable
-    memory. The gaps between the indexed elements need not be mapped.
+    `values` and `out` are each the address of one integer per index, or 0 to leave that part out. `span` is an address
+    from which every index reaches memory. The gaps between the indexed elements need not be mapped.
     """
     if width == 1:
-        _scatter(array_at(span, 0, np.uint8), indices, values)
+        _exchange(array_at(span, 0, np.uint8), indices, values, out)
     elif width == 2:
-        _scatter(array_at(span, 0, np.uint16), indices, values)
+        _exchange(array_at(span, 0, np.uint16), indices, values, out)
     elif width == 4:
-        _scatter(array_at(span, 0, np.uint32), indices, values)
+        _exchange(array_at(span, 0, np.uint32), indices, values, out)
     else:
-        _scatter(array_at(span, 0, np.uint64), indices, values)
+        _exchange(array_at(span, 0, np.uint64), indices, values, out)
+
+
+@leaf_kernel
+def shift_runs(numbers: Any, ends: Any, shifts: Any) -> None:
+    """Add `shifts[i]` to the `numbers` from `ends[i - 1]` up to `ends[i]`."""
+    for run in range(ends.size):
+        own, shift = numbers[ends[run - 1] if run else 0 : ends[run]], shifts[run]
+        for k in range(own.size):
+            own[k] += shift
 
 
 @leaf_kernel
@@ -142,5 +159,6 @@ def warm_up() -> None:
     """Compile or load the kernels now. Compiling takes seconds, which must not fall into a pause."""
     table, vector = np.zeros((0, 8), np.int64), np.zeros(2, np.int64)
     locate(table, table, table, vector, vector, vector, vector, vector)
-    scatter(0, 1, vector[:0], 0)
+    exchange(0, 1, vector[:0], 0, 0)
+    shift_runs(vector, vector[:0], vector)
     gather(vector[:0], 1, vector)

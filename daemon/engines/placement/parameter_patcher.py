@@ -16,8 +16,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ...client.delta import Delta
-from ..checkpoint import Format, describe, formats_of
+from ....storage.parallel import in_threads
+from ...client.delta import Delta, reader_threads
+from ..checkpoint import Format, formats_of
 from .device_memory import Memory
 from .devices import Devices
 from .layout import Checkpoint, Layout
@@ -30,8 +31,6 @@ SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
 _SAMPLE_RUN: Final = 64
 SLICE_ELEMENTS: Final = 1 << 27
-_CACHED_ELEMENTS: Final = 1 << 12
-"""So many scattered writes are still in the CPU's cache when they are read back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,33 +64,33 @@ class Elements:
     """For 4-bit values, the mask of the nibble that they occupy in each byte. Otherwise 0."""
     origins: _Origins | None = dataclasses.field(default=None, repr=False)
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether these are whole elements in host memory, which any thread may write."""
+        return self.target.device.type == "cpu" and self.origins is not None and not self.mask
+
     def write(self) -> None:
         """Write the values to the parameters."""
-        device = self.target.device
-        indices, values = self.indices.to(device), self.values.to(device)
+        self._write(self.indices.to(self.target.device))
+
+    def _write(self, indices: torch.Tensor, out: int = 0) -> None:
+        values = self.values.to(self.target.device)
         if self.mask:
             values = self.target.index_select(0, indices) & (255 - self.mask) | values
-        if device.type == "cpu" and self.origins:  # several times faster than torch, and these indices are checked
+        if self.target.device.type == "cpu" and self.origins:  # faster than torch, and these indices are checked
             from . import kernels  # brings numba
 
-            kernels.scatter(self.target.data_ptr(), values.element_size(), indices.numpy(), values.data_ptr())
+            kernels.exchange(self.target.data_ptr(), values.element_size(), indices.numpy(), values.data_ptr(), out)
         else:
             self.target.index_copy_(0, indices, values)
 
     def write_and_compare(self) -> str | None:
         """Write the values and read all of them back. Return what `mismatch` returns."""
-        if self.mask or self.target.device.type != "cpu" or not self.origins:
-            self.write()
-            return self.mismatch()
-        from . import kernels  # brings numba
-
-        target, indices, values = self.target.numpy(), self.indices.numpy(), self.values.numpy()
-        held, span, first, width = np.empty_like(values), self.target.data_ptr(), values.ctypes.data, values.itemsize
-        for at in range(0, indices.size, _CACHED_ELEMENTS):
-            own = indices[at : at + _CACHED_ELEMENTS]
-            kernels.scatter(span, width, own, first + at * width)
-            held[at : at + own.size] = target.take(own)
-        return self._first_wrong(held)
+        if self.is_plain:
+            self._write(self.indices, (held := np.empty_like(self.values.numpy())).ctypes.data)
+            return self._first_wrong(held)
+        self._write(indices := self.indices.to(self.target.device))
+        return self._mismatch(indices)
 
     def match(self) -> bool:
         """Return whether the parameters hold the values."""
@@ -99,7 +98,10 @@ class Elements:
 
     def mismatch(self) -> str | None:
         """Return a checkpoint tensor whose values the parameters do not hold, or None."""
-        held = self.target.index_select(0, self.indices.to(self.target.device)).cpu()
+        return self._mismatch(self.indices.to(self.target.device))
+
+    def _mismatch(self, indices: torch.Tensor) -> str | None:
+        held = self.target.index_select(0, indices).cpu()
         return self._first_wrong((held & self.mask if self.mask else held).numpy())
 
     def _first_wrong(self, held: NDArray[Any]) -> str | None:
@@ -117,6 +119,14 @@ class Elements:
         indices, values = (torch.from_numpy(each.numpy()[positions]) for each in (self.indices, self.values))
         origins = self.origins and self.origins.select(positions)
         return dataclasses.replace(self, indices=indices, values=values, origins=origins)
+
+
+def write_all(writes: Sequence[Elements], *, compare: bool) -> list[str | None]:
+    """Write a delta, on several threads where it goes to host memory. With `compare`, return the mismatches."""
+    write: Callable[[Elements], str | None] = Elements.write_and_compare if compare else Elements.write
+    plain = [each for each in writes if each.is_plain]
+    lost = in_threads(write, plain, reader_threads(sum(len(each.indices) for each in plain)))
+    return lost + [write(each) for each in writes if not each.is_plain]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,18 +184,9 @@ class Patcher:
         """Compares these placements with a checkpoint."""
         return Verifier(self.table, self.memory, self._devices)
 
-    def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
-        """Like the table's `changed_rows`. Raises ValueError if the delta has other dtypes or shapes than the table."""
-        table = self.table
-        names = table.tensors.keys() & delta.formats.keys()
-        for (dtype, shape), traced in {(delta.formats[name], table.sources[name]) for name in names}:
-            if describe(dtype, shape)[0] != traced:
-                raise ValueError(f"the delta has a tensor of {dtype} {list(shape)} where the model has {traced}")
-        return table.changed_rows(delta)
-
     def translate(self, delta: Delta, body: NDArray[np.uint8]) -> list[Elements]:
         """Return the writes of a delta whose values are in `body`, at the offsets that its columns give."""
-        rows, entries = self.changed_rows(delta)
+        rows, entries = self.table.changed_rows(delta)
         writes = []
         for group in self.groups(rows):
             width = group.kind.source.itemsize
@@ -300,7 +301,7 @@ class WeightMap(Layout):
         patcher = self._current()
         if base is None:
             return patcher.translate(delta, delta.body)
-        patcher.changed_rows(delta)  # the formats are checked before `base` is indexed
+        patcher.table.changed_rows(delta)  # the formats are checked before `base` is indexed
         return patcher.translate(delta, _with_old_values(delta, base, self.direct.keys() & delta.formats.keys()))
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:

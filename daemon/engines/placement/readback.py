@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ....storage.parallel import in_threads
 from ...client.delta import Delta
 from ..checkpoint import Format
 from .devices import Devices
@@ -121,7 +122,19 @@ class Batch:
         """Download the old values. This is the only step that uses the parameters or their device."""
         places, span = self._places(), self.group.units
         places = places >> 1 if self.group.kind.bits == 4 else places
-        self.held = span.index_select(0, torch.from_numpy(places).to(span.device)).cpu()
+        if self.is_on_host:
+            from . import kernels  # brings numba
+
+            held = np.empty(places.size * span.element_size(), np.uint8)
+            kernels.exchange(span.data_ptr(), span.element_size(), places, 0, held.ctypes.data)
+            self.held = torch.from_numpy(held).view(span.dtype)
+        else:
+            self.held = span.index_select(0, torch.from_numpy(places).to(span.device)).cpu()
+
+    @property
+    def is_on_host(self) -> bool:
+        """Whether any thread may read it while the engine waits."""
+        return self.group.span.device.type == "cpu"
 
     def _places(self) -> Indices:
         return self.targets if self.form == Form() else np.add.outer(self.targets, self.form.offsets).ravel()
@@ -196,26 +209,34 @@ class Readback:
         self._addresses = table.target_offset * nibbles
         self.sweep = Sweep(table, lengths, layers, devices.costs(table, plans.widened[self._plan]))
 
-    def batches(self, delta: Delta) -> Iterator[Batch]:
+    def batches(self, delta: Delta, threads: int = 1) -> list[Batch]:
         """Map a relative delta's changes to this rank's memory. This does not touch the parameters' values."""
-        rows, entries = self._patcher.changed_rows(delta)
-        columns = delta.columns
-        entry = np.zeros(len(self.table.placements), np.int64)
+        rows, entries = self.table.changed_rows(delta)
+        columns, entry, parts = delta.columns, np.zeros(len(self.table.placements), np.int64), []
         entry[rows] = entries
+        per_thread = int(columns.counts[entries].sum()) // threads + 1
         for group in self._patcher.groups(rows):
-            own, width = rows[group.members], group.kind.source.itemsize
+            own = rows[group.members]
             keys = self._form[own] * 16 + columns.index_widths[entry[own]]
-            for key in np.unique(keys).tolist():
-                chosen, form, index_width = keys == key, self._forms[key // 16], key % 16
-                steps, indices = _words(delta.body, f"u{width}"), _words(delta.body, f"i{index_width}")
-                reads = form.offsets.size
-                for each in self.table.locate(delta, own[chosen], entry[own[chosen]], group.starts[chosen], reads):
-                    listed = entry[each.rows]
-                    shifts = columns.indices_at[listed] // index_width - columns.values_at[listed] // width
-                    places = shifts.repeat(np.diff(each.ends, prepend=0))
-                    places += each.values
-                    taken = indices.take(places), steps.take(each.values)
-                    yield Batch(group, form, each.rows, each.ends, columns.kinds[listed], each.targets, *taken)
+            keys = keys * threads + columns.counts[entry[own]].cumsum() // per_thread
+            parts += [(group, own[keys == key], group.starts[keys == key]) for key in np.unique(keys).tolist()]
+        found = in_threads(lambda part: list(self._batches(delta, entry, *part)), parts, threads)
+        return [batch for batches in found for batch in batches]
+
+    def _batches(self, delta: Delta, entry: Indices, group: Group, rows: Indices, starts: Indices) -> Iterator[Batch]:
+        """Map the changes of rows that have one form and one width of indices. `entry` has each row's tensor."""
+        from . import kernels  # brings numba
+
+        columns, form, width = delta.columns, self._forms[self._form[rows[0]]], group.kind.source.itemsize
+        index_width = int(columns.index_widths[entry[rows[0]]])
+        steps, indices = _words(delta.body, f"u{width}"), _words(delta.body, f"i{index_width}")
+        for each in self.table.locate(delta, rows, entry[rows], starts, form.offsets.size):
+            listed = entry[each.rows]
+            shifts = columns.indices_at[listed] // index_width - columns.values_at[listed] // width
+            own_steps = steps.take(each.values)
+            kernels.shift_runs(each.values, each.ends, shifts)
+            taken = indices.take(each.values), own_steps
+            yield Batch(group, form, each.rows, each.ends, columns.kinds[listed], each.targets, *taken)
 
     def is_summed(self, cursor: Cursor, indices: NDArray[Any]) -> NDArray[np.bool_]:
         """Return which of some checkpoint indices in the cursor's row lie before the cursor."""

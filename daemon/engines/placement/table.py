@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
 import torch
 
 from ...client.delta import Delta
-from ..checkpoint import Format, MappedCheckpoint, formats_of
+from ..checkpoint import Format, MappedCheckpoint, describe, formats_of
 from .tracing import Axis, Field, Indices, Placement
 
 BATCH: Final = 1 << 22
 """The most changes in one write, which needs about 10 bytes of device memory for each."""
+_OTHER_FORMAT: Final = -2
 
 
 class Kind(NamedTuple):
@@ -79,6 +81,7 @@ class PlacementTable:
         self.tensors = {name: number for number, name in enumerate(direct)}
         self.tensor = np.repeat(np.arange(len(direct)), [len(group) for group in direct.values()])
         self._geometry = _geometry(self.shapes)
+        self._numbered: tuple[object, Indices] = None, np.empty(0, np.int64)
         self._places: tuple[object, Indices] = None, np.empty((0, 2), np.int64)
 
     def addresses(self, checkpoint: Mapping[str, torch.Tensor], rows: Indices) -> tuple[Indices, object]:
@@ -116,12 +119,36 @@ class PlacementTable:
         return sources + self.source_offset[rows, None], targets + self.target_offset[rows, None]
 
     def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
-        """Return the rows whose tensors are in a delta, and the number of each row's tensor in the delta."""
-        numbers = np.array([self.tensors.get(name, -1) for name in delta], np.int64)
+        """Return the rows whose tensors are in a delta, and the number of each row's tensor in the delta.
+
+        Raises ValueError if the delta has other dtypes or shapes than the table.
+        """
+        if delta.numbering is None:
+            numbers = self._numbers(delta.formats.items())
+        else:
+            (tensors, changed), known = delta.numbering, self._numbered
+            if known[0] is not tensors:
+                known = self._numbered = tensors, self._numbers(tensors.listed)
+            numbers = known[1][changed]
+        if (numbers == _OTHER_FORMAT).any():
+            name = list(delta)[int(numbers.argmin())]
+            dtype, shape = delta.formats[name]
+            raise ValueError(
+                f"the delta has a tensor of {dtype} {list(shape)} where the model has {self.sources[name]}"
+            )
         entries = np.full(len(self.tensors) + 1, -1)
         entries[numbers] = np.arange(numbers.size)
         rows = np.flatnonzero(entries[self.tensor] >= 0)
         return rows, entries[self.tensor[rows]]
+
+    def _numbers(self, tensors: Iterable[tuple[str, tuple[str, tuple[int, ...]]]]) -> Indices:
+        """Return the number that each (name, (dtype, shape)) has here, or -1, or _OTHER_FORMAT."""
+        own, traced, described = self.tensors, self.sources, cache(lambda stored: describe(*stored)[0])
+        numbers = (
+            -1 if name not in own else own[name] if described(stored) == traced[name] else _OTHER_FORMAT
+            for name, stored in tensors
+        )
+        return np.fromiter(numbers, np.int64)
 
     def locate(
         self, delta: Delta, rows: Indices, entries: Indices, starts: Indices, reads: int = 1

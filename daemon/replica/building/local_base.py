@@ -42,6 +42,8 @@ class LocalBase:
         self._tried: set[bytes] = set()
         self.source: BaseSource | None = None
         """The base, once it has matched a version."""
+        self.being_hashed = 0
+        """How many registered bases the head is hashing. One of them may become `source`."""
         self.partial: PartialBase | None = None
         """Set instead if the base is worth starting a copy from. `Bootstrap` takes it."""
 

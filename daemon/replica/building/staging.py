@@ -40,10 +40,6 @@ class NotStagedError(StorageError):
     """A patch cannot be decoded into a log. The message continues a sentence about the patch."""
 
 
-class LogFullError(NotStagedError):
-    """A patch's changes do not fit their log."""
-
-
 Decode = Callable[[memoryview], Iterable[Batch]]
 
 
@@ -76,7 +72,7 @@ class Decoding:
                 if batch.scanned:
                     raise NotStagedError("has several bands")
                 if not self.log.append(batch):
-                    raise LogFullError("has more changes than there is room to log")
+                    raise NotStagedError("has more changes than there is room to log")
 
         for_each(add, chunks, self._threads)
 

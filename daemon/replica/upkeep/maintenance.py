@@ -111,6 +111,8 @@ class Maintenance:
                     await self._retention.run(replica)
             with going_on("orphaned chunks not deleted"):
                 await self._retention.sweep(pending=self._pending)
+            if self._driver.node in self._driver.swarm.gossip.publishers():  # a snapshot would crowd out the trainer
+                await asyncio.to_thread(self._store.drop_idle_pages)
 
     def _pending(self) -> list[Transition]:
         steps = [step for replica in self._replicas.values() for step in replica.pending.steps]

@@ -32,6 +32,7 @@ from ....storage.errors import (
 from ....storage.patch.damage import damage_in_blocks
 from ....storage.slots.manager import Slot
 from ...runtime.threads import finish, in_thread
+from ..copies import Copy
 from ..replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
@@ -85,6 +86,8 @@ class Scrubber:
 
     def __init__(self, replica: Replica, fetch: FetchBlocks | None = None, *, every_s: float, share: float) -> None:
         self._replica = replica
+        self.bases: Callable[[], Awaitable[list[Copy]]] | None = None
+        """Returns further local copies to repair from."""
         self._fetch = fetch
         self.set_pace(every_s=every_s, share=share)
         self._lock = asyncio.Lock()
@@ -317,12 +320,13 @@ class Scrubber:
             return self._replica.slots.repairer.repair(slot, numbers, digests, blocks.get)
 
         left, got = await finish(asyncio.to_thread(write, bad, self._at_hand)), dict[int, bytes]()
+        bases = await self.bases() if left and self.bases else []
         async with self._replica.reader.reading(slot.manifest) as reading:
             while left:
                 some, left = left[:REPAIR_BLOCKS], left[REPAIR_BLOCKS:]
                 got.clear()
                 if self._fetch is None:
-                    await reading.blocks(some, lambda number, data: got.update({number: bytes(data)}))
+                    await reading.blocks(some, lambda number, data: got.update({number: bytes(data)}), bases)
                 else:
                     got.update(await self._fetch(slot.manifest, some, digests))
                 if missing := await finish(asyncio.to_thread(write, some, got)):

@@ -23,6 +23,28 @@ WIDTH, INDEX_WIDTH, FIRST_RUN, END_RUN, OLD, NEW = range(6)
 
 
 @leaf_kernel
+def split_runs(segments: Any, bits: Any, positions: Any, values: Any, events: Any, out: Any) -> None:
+    """Write each segment's region and run to `out` (n, 8), so that a run has only its own events.
+
+    `values` must point to a batch's `events` values, and `positions` to as many rising positions, unless it is 0. They
+    are made to count from the start of their region, or from that of their segment if 32 bits are too few.
+    """
+    done = origin = 0
+    for n in range(len(segments)):
+        first, count = segments[n, 1] * 8 // bits, segments[n, 2] * 8 // bits
+        run, end, at = out[n, 1:], origin + count, positions + 4 * done if positions else 0
+        first = first if positions and first + count <= 1 << 32 else 0
+        if positions:
+            count = first_at_least(frozen_at(at, events - done, np.uint32), end)
+            own = array_at(at, count, np.uint32)
+            for j in range(count):
+                own[j] += first - origin
+        out[n, 0], run[OFFSET], run[SIZE], run[ORIGIN] = segments[n, 0], segments[n, 1], segments[n, 2], first
+        run[ELEMENT_BITS], run[POSITIONS], run[VALUES], run[EVENTS] = bits, at, values + max(bits >> 3, 1) * done, count
+        done, origin = done + count, end
+
+
+@leaf_kernel
 def _events(run: Any, first: Any, end: Any) -> Any:
     """Return the range of a run's events that lie in bytes `first` to `end` of its tensor."""
     first, end = max(first - run[OFFSET], 0), min(end - run[OFFSET], run[SIZE])

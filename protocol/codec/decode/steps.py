@@ -6,7 +6,7 @@ here: whoever takes the steps checks the element sums instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
@@ -45,6 +45,12 @@ NO_TENSOR: Final = -1
 
 _MAX_ELEMENTS: Final = 1 << 31  # one more record still fits 32-bit positions
 
+Allocate = Callable[[int], NDArray[np.uint8]]
+
+
+def _on_heap(size_bytes: int) -> NDArray[np.uint8]:
+    return np.empty(size_bytes, np.uint8)
+
 
 class NeedsValuesError(CodecError):
     """A valid record does not give positions and steps. The message continues a sentence about the patch."""
@@ -72,38 +78,43 @@ def index_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.in
     return replace(index, records=records)
 
 
-def decode_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.int64]) -> Iterator[Batch]:
+def decode_steps(
+    contents: bytes | bytearray | memoryview, regions: NDArray[np.int64], allocate: Allocate = _on_heap
+) -> Iterator[Batch]:
     """Decode a chunk lazily into batches whose `new` has steps and whose `old` is None. Raises as `index_steps` does.
 
     A step is modulo the element's size. It is zero for an element of a dense batch that does not change.
+    `allocate(size)` gives the aligned bytes for the positions and the steps.
     """
     index = index_steps(contents, regions)
     is_sparse = index.records[:, TYPE] == SPARSE
     for row in index.records[~is_sparse]:
-        yield _dense(index, row)
+        yield _dense(index, row, allocate)
     for kind in set(index.records[is_sparse, KIND].tolist()):
         own = index.records[is_sparse & (index.records[:, KIND] == kind)]
-        groups = own[:, EVENTS].cumsum() // MAX_EVENTS + own[:, ELEMENTS].cumsum() // _MAX_ELEMENTS
+        groups = own[:, ELEMENTS].cumsum() // _MAX_ELEMENTS
+        if allocate is _on_heap:  # any other keeps all batches, so small ones would save nothing
+            groups += own[:, EVENTS].cumsum() // MAX_EVENTS
         for records in np.split(own, np.flatnonzero(groups[1:] != groups[:-1]) + 1):
-            yield _sparse(index, Kind(kind), records)
+            yield _sparse(index, Kind(kind), records, allocate)
 
 
-def _dense(index: ChunkIndex, row: NDArray[np.int64]) -> Batch:
+def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> Batch:
     record = Reader(index.data[row[START] :].data).record(())
     order = order_of(record.kind)
     width = order.dtype.itemsize
     data = read_elements(plane_bodies(record.payload, width), record.size // width, rotated=False)
     zigzag = unpack_nibbles(data) if order.step_shift else data.view(order.dtype)
-    steps = np.empty_like(zigzag)
+    steps = allocate(zigzag.nbytes).view(zigzag.dtype)
     unzigzag_steps(frozen(np.zeros_like(zigzag)), zigzag, order.dtype.type(0), order.step_shift, steps)
     return Batch(record.kind, index.segments[row[FIRST] : row[END]], None, None, steps)
 
 
-def _sparse(index: ChunkIndex, kind: Kind, records: NDArray[np.int64]) -> Batch:
+def _sparse(index: ChunkIndex, kind: Kind, records: NDArray[np.int64], allocate: Allocate) -> Batch:
     order, segments = order_of(kind), np.empty_like(index.segments)
     segments = segments[: take_segments(records, index.segments, segments)]
-    positions = np.empty(records[:, EVENTS].sum(), np.uint32)
-    steps = np.empty(positions.size, order.dtype)
+    positions = allocate(4 * int(records[:, EVENTS].sum())).view(np.uint32)
+    steps = allocate(order.dtype.itemsize * positions.size).view(order.dtype)
     if not read_steps(index.data, records, index.entries, max(BITS[kind].bit_length(), 3), positions, steps):
         raise CodecError("a record's streams do not decode")
     if order.step_shift:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from ...dtypes import BITS, Kind, width_bytes
 from ..format.ulp import order_of
 from ..kernels.bits import LANES, differ64, helper, leaf_kernel, lowest_bit, prefetch
-from ..kernels.memory import element_at, frozen_at
+from ..kernels.memory import copy_bytes, element_at, frozen_at, store_element
 
 TILE_BYTES: Final = 128 << 10
 """The most bytes that are compared at once. The old and the new bytes of a tile fit a core's L2 cache together."""
@@ -179,3 +179,14 @@ def scan_range(events: Any, region: int, kind: int, offset: int, size: int, old:
         counts[PIECES] += 1
     last[REGION], last[KIND], last[OFFSET], last[SIZE], last[OLD] = region, kind, offset, size, old
     last[FIRST], last[END] = found, end
+
+
+@leaf_kernel
+def rebuild_piece(events: Any, piece: Any, out: int) -> None:
+    """Write the new bytes of a row of `events.pieces` to the address `out`, from its old bytes and its events."""
+    width, bits = KINDS[piece[KIND], WIDTH], KINDS[piece[KIND], ELEMENT_BITS]
+    copy_bytes(out, piece[OLD], piece[SIZE])
+    for event in range(piece[FIRST], piece[END]):
+        place, flipped = np.int64(events.places[event]), events.values[event, 0] ^ events.values[event, 1]
+        at, shift = out + place * bits // 8, np.uint64(4 if bits == 4 and place % 2 == 0 else 0)
+        store_element(at, width, element_at(at, width) ^ flipped >> shift)

@@ -7,12 +7,15 @@ The escape code is followed first by the gap bucket and the step class.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
-from ..kernels.bits import kernel, load_word, store_word
+from ..kernels.bits import kernel, leaf_kernel, load_word, store_word
 from .huffman import CODE_BITS, ENTRY_ESCAPE, ENTRY_RARE, ESCAPE, ESCAPE_GAP_BITS, STEP_CLASSES, gap_bucket, step_class
+from .short_events import FOUND_AT_ONCE, expand_codes, find_codes, new_group
+
+_FEW_EVENTS: Final = 16
 
 
 @kernel
@@ -88,7 +91,7 @@ def write_events(counts: Any, gaps: Any, steps: Any, codes: Any, class_bits: Any
     return at * 8 + bits, (other_at - middle) * 8 + other_bits
 
 
-@kernel
+@leaf_kernel
 def read_events(
     data: Any, split: Any, size: Any, counts: Any, entries: Any, class_bits: Any, limit: Any, ranks: Any, steps: Any
 ) -> Any:
@@ -104,11 +107,17 @@ def read_events(
     other_at = end
     other_end = np.int64(size) * 8
     j = np.uint64(0)
+    group, next_group = new_group(), 0
     for c in range(counts.size):
         rank = np.int64(-1)
         table = entries[c]
         stop = j + np.uint64(counts[c])
         while j < stop:
+            done, left = np.int64(j), np.int64(stop - j)
+            if done >= next_group and left > _FEW_EVENTS:  # one is left for the code below, which checks the rank
+                count, at, other_at = find_codes(data, table, at, end, other_at, other_end, left - 1, group)
+                rank = expand_codes(group, count, rank, ranks[done:], steps[done:])
+                j, next_group = j + np.uint64(count), done + count + (FOUND_AT_ONCE if count else _FEW_EVENTS)
             if at >= end:
                 return False
             word = load_word(data, at >> 3) >> np.uint64(at & 7)

@@ -117,8 +117,10 @@ def _define_compress(function: Any) -> None:
     domain = _splat(builder, builder.or_(flags, builder.select(ends, last, _I64(0))))
     state = [*chain, *(_WORDS(word) for word in _IV[:4]), counters, _WORDS(0), length, domain]
     message = _message(builder, lanes, offset)
-    _prefetch(builder, builder.inttoptr(ahead, start.type), offset)
-    for _ in range(7):
+    _prefetch(builder, builder.gep(start, [builder.mul(size, _I64(_LANES))]), offset)
+    for number in range(7):
+        if number == 3:  # a core has room for only about ten requests at once
+            _prefetch(builder, builder.inttoptr(ahead, start.type), offset)
         _round(builder, state, message)
         message = [message[at] for at in _PERMUTATION]
     result = [builder.xor(state[row], state[row + 8]) for row in range(8)]
@@ -150,7 +152,7 @@ def _compress(
     """Hash up to eight of `count` adjacent inputs of `size` bytes, each padded with zeros to whole messages.
 
     `first` and `last` are the flags of each input's first and last message. `out` may overlap the inputs.
-    As many bytes as eight inputs have are prefetched from the address `ahead`.
+    As many bytes as eight inputs have are prefetched from behind them, and from the address `ahead`.
     """
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> None:
@@ -191,12 +193,12 @@ def blake3_leaves(address: int, size: int, first_leaf: int, root: int, values: i
     The bytes begin at leaf `first_leaf` of an input of less than 4 TiB, and only the input's last leaf may be short.
     Set `root` if and only if they are the whole input. Tiles of a multiple of 8 KiB use every lane.
     """
-    blake3_leaves_fetching(address, size, first_leaf, root, values, address + _LANES * LEAF_BYTES)
+    blake3_leaves_fetching(address, size, first_leaf, root, values, address)
 
 
 @leaf_kernel
 def blake3_leaves_fetching(address: int, size: int, first_leaf: int, root: int, values: int, ahead: int) -> None:
-    """Like `blake3_leaves`, for input that is in the cache: `size` bytes at `ahead` are prefetched meanwhile."""
+    """Like `blake3_leaves`, but also prefetch the `size` bytes at the address `ahead`."""
     last = _LEAF_END | (_ROOT if root and size <= LEAF_BYTES else 0)
     whole, rest = size // LEAF_BYTES, size % LEAF_BYTES
     for leaf in range(0, whole, _LANES):

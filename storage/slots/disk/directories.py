@@ -35,6 +35,7 @@ from ....protocol.wire.layout import Layout
 from ...checkpoint.mapped_files import MappedFiles
 from ...errors import HomeError, NoSpaceError, SlotStateError, StorageError
 from ...files import Files, make_folders, mode_of, remove_file, remove_tree
+from ...ram_folder import RamFolder
 from .integrity import SlotTree
 from .journal import WHOLE, Touched, read_journal
 from .page_cache import write_back
@@ -116,11 +117,34 @@ class Directories:
         self.pending: list[Directory] = []
         self.on_demand = False
         """Whether the slots are rebuilt on demand. Pending steps depend on them, so every write is made durable."""
+        self.skips_standby = False
+        """Whether the newest slot is updated in place although the slots are not rebuilt on demand."""
+        self.folder = RamFolder(root)
         self._stream = stream
         self._files = files
         self._threads = threads
         self._trash: list[tuple[Path, MappedFiles | None]] = []
         self._new_file: os.stat_result | None = None
+
+    @property
+    def keeps_one(self) -> bool:
+        """Whether a second slot exists only while the first is being read."""
+        return self.on_demand or self.skips_standby
+
+    def make_root(self) -> None:
+        """Make the stream's folder if it is missing."""
+        self.folder.heal()
+        make_folders(self._files, self.root)
+
+    def note_copied(self) -> None:
+        """Go on with the copies that have just replaced all files. Raises NoSpaceError."""
+        self._new_file = None
+        for found in self.all:
+            found.mapped.close()
+            found.mapped = self._mapped(found.path, found.layout)
+        for found in self.all:
+            fingerprint = self.tree(found).fingerprint()
+            self.restate(found, msgspec.structs.replace(found.state, fingerprint=fingerprint, proven=False))
 
     def open(self, *, ours: bool = False) -> None:
         """Read what is there; finish, undo or drop what a crash left half-done, if that is needed to serve.
@@ -130,7 +154,8 @@ class Directories:
         Raises HomeError for a slot of a later format. A foreign directory with a slot's name raises it too, unless the
         stream's folder is known to be `ours`.
         """
-        make_folders(self._files, self.root)
+        self.folder.open()
+        self.make_root()
         self.all, self.pending = [], []
         half_done: list[Directory] = []
         for entry in self._files.entries(self.root):

@@ -120,7 +120,7 @@ def decode_marker(data: bytes, path: Path) -> Marker:
 def slot_count(slots: int, *, is_head: bool) -> int:
     """Return how many copies of a model a node keeps with `storage.slots = slots`.
 
-    A head node keeps one more as the base of cumulative patches, unless it is limited to a single slot.
+    A head node may keep one more, from which a snapshot is encoded meanwhile, unless it is limited to a single slot.
     """
     return min(slots + 1, 4) if is_head and slots > 1 else slots
 

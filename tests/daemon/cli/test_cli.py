@@ -41,6 +41,14 @@ def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
     assert Config.load(Home.at(home)).node.site == "us-east/a"
 
 
+@pytest.mark.parametrize(("place", "baseline"), [("home", "auto"), ("slot dir", "slot_dir"), ("volume", "slot_dir")])
+def test_a_new_head_may_use_ram_unless_its_slots_have_a_place(run, tmp_path, monkeypatch, place, baseline):
+    monkeypatch.setattr("patchswarm.daemon.config.sizing.is_on_volume", lambda _: place == "volume")
+    given = ("--slot-dir", str(tmp_path / "slots")) if place == "slot dir" else ()
+    run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}", *given, home=tmp_path / "new")
+    assert Config.load(Home.at(tmp_path / "new")).storage.baseline == baseline
+
+
 def test_init_tells_a_program_the_same(run, tmp_path):
     result = run(
         *(
@@ -423,6 +431,21 @@ def test_a_reader_that_leaves_early_does_no_harm(head):
         check=False,
     )
     assert done.stderr == ""
+
+
+@pytest.mark.parametrize(("wrapper", "output"), [("with_deferred_signals", "finished\n"), ("", "")])
+def test_a_deferred_ctrl_c_lets_a_callback_of_the_event_loop_finish(wrapper, output):
+    program = (
+        "import asyncio, signal, uvloop\n"
+        "from patchswarm.daemon.runtime.signals import unwinding, with_deferred_signals\n"
+        "async def work():\n"
+        "    asyncio.get_running_loop().call_soon(lambda: signal.raise_signal(signal.SIGINT) or print('finished'))\n"
+        "    await asyncio.Event().wait()\n"
+        "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+        f"with unwinding(): uvloop.run({wrapper}(work()))"
+    )
+    done = subprocess.run([sys.executable, "-Pc", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout, done.stderr.split()[-1]) == (output, "KeyboardInterrupt")
 
 
 def test_ctrl_c_ends_a_waiting_command_quietly(head):

@@ -15,7 +15,7 @@ from patchswarm.daemon.client import client as client_module
 from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
 
-from ..single import head_of, member_of, short_path
+from ..single import head_of, member_of, short_path, until
 
 STREAM = "qwen"
 
@@ -209,7 +209,6 @@ class Versions:
 @pytest.mark.parametrize(
     ("held", "arguments", "message"),
     [
-        ([7], [], "version 6 .*no longer.*has 7;.*pull --version 6"),
         ([5, 7], ["--version", 6], "version 6 .* not .*has 5, 7"),
         ([5, 7], ["--version", 9], "version 9 .* not .*has 5, 7"),
         ([4, 7], ["--version", 4], "before 4.*has 4, 7.*--from"),
@@ -263,3 +262,8 @@ async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_p
             (back,) = json.loads((await command(*here, "--version", 1, "--from", 2, "--json"))[0])["transitions"]
             assert back["changed"] == found["changed"]
             assert member.node.replicas[STREAM].slots.leases.count() == 1  # the command's own are given back
+
+            await until(lambda: all(slot.version == 2 for slot in head.node.replicas[STREAM].slots.slots()))
+            printed, said = await command("--stream", STREAM, "--socket", head.config.local.socket, "--json")
+            assert "rebuilding version 1" in said
+            assert json.loads(printed)["transitions"][0]["changed"] == found["changed"]

@@ -166,6 +166,13 @@ def two_ranks(versions, device="cpu"):
     return [ModelWorker(Model(rank, versions[0]).to(device)) for rank in (0, 1)]
 
 
+@pytest.fixture(params=[1, 8], ids=["one thread", "eight threads"])
+def threads(request, monkeypatch):
+    for module in "client.delta", "engines.relative", "engines.placement.parameter_patcher":
+        monkeypatch.setattr(f"patchswarm.daemon.{module}.reader_threads", lambda _: request.param)
+
+
+@pytest.mark.usefixtures("threads")
 async def test_shards_casts_and_reloaded_tensors_follow_without_files(rig, device):
     versions = drifting(checkpoint, 4)
     await rig.start(two_ranks(versions, device), versions)
@@ -272,6 +279,7 @@ def all_bits(rig):
     return [each.model.bits() for each in rig.workers]
 
 
+@pytest.mark.usefixtures("threads")
 async def test_the_sums_of_all_ranks_prove_a_delta(parallel):
     await parallel.step()
     assert all_bits(parallel) == [Parallel(*place, parallel.versions[1]).bits() for place in PLACES]
@@ -288,6 +296,7 @@ FLIPS = [
 
 
 @pytest.mark.parametrize(("rank", "module", "named"), FLIPS)
+@pytest.mark.usefixtures("threads")
 async def test_a_flipped_element_at_a_changed_position_stops_the_delta(parallel, rank, module, named):
     weight = getattr(parallel.workers[rank].model, module).weight
     changed = weight != getattr(Parallel(*PLACES[rank], parallel.versions[1]), module).weight
@@ -371,9 +380,11 @@ async def test_a_wrong_shard_is_reported_although_the_delta_needs_the_files(para
         await parallel.stage()
 
 
+@pytest.mark.usefixtures("threads")
 async def test_one_lost_write_among_thousands_keeps_the_label(rig, monkeypatch):
-    def scatter(span, width, indices, values, scatter=kernels.scatter):
-        scatter(span, width, indices[:-1], values)
+    def exchange(span, width, indices, values, out, exchange=kernels.exchange):
+        exchange(span, width, indices[:-1], values, 0)
+        exchange(span, width, indices, 0, out)
 
     class Whole(torch.nn.Module):
         def __init__(self):
@@ -391,7 +402,7 @@ async def test_one_lost_write_among_thousands_keeps_the_label(rig, monkeypatch):
     versions, model = [{"w": first}, {"w": 2 * first}], Whole()
     model.reload(versions[0])
     await rig.start([ModelWorker(model)], versions)
-    monkeypatch.setattr(kernels, "scatter", scatter)
+    monkeypatch.setattr(kernels, "exchange", exchange)
     with pytest.raises(EngineAnswerError, match="'w'"):
         await rig.step()
     assert rig.label is None

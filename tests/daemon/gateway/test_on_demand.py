@@ -355,7 +355,7 @@ async def test_an_engine_that_follows_by_absolute_deltas_is_verified_against_the
     def refuse(*_):
         raise LoadInFullError("the patch has several bands")
 
-    monkeypatch.setattr(RelativeSteps, "write", refuse)
+    monkeypatch.setattr(RelativeSteps, "make", refuse)
     assert (report := await fleet.step(2)).method == "delta"
     assert not report.relative
     monkeypatch.delattr(Loader, "compare_sums")  # the next delta would end such a pass

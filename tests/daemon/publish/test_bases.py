@@ -33,7 +33,6 @@ async def rolled_back(cluster, version):
 @pytest.mark.parametrize("cluster", [1, 2], indirect=True)
 @pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
 async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
-    await cluster.until(lambda: cluster.head.config.storage.slots == 1 or cluster.head.node._anchors[STREAM]._frozen)
     lose(root / "base")
     for step in (1, 2):
         await cluster.publish(model(1, step))

@@ -2,10 +2,15 @@
 
 import asyncio
 
+import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model
 
+from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.publish import restore_guard
+from patchswarm.protocol.gossip.state import Gossip
+from patchswarm.protocol.scheduler.chunk_picker import Requester
+from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
 
@@ -67,6 +72,81 @@ async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch)
         assert not cluster.head.node.replicas[STREAM].slots.slots()
         await cluster.publish_sharded(model(1, 1))
         assert await cluster.served("host", 2) == model(1, 1)
+
+
+async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(root, monkeypatch):
+    async with Cluster(root) as cluster:
+        await cluster.join("trainer")
+        await cluster.join("host")
+        far = await cluster.join("far")
+        await cluster.served("far", (await cluster.publish_sharded(model(1))).version)
+        await cluster.stop("far")
+        for step in (1, 2, 3):
+            await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
+        await cluster.restore(await cluster.backup())
+        run, head = SwarmDriver._run_effect, cluster.head.config.node.listen
+
+        def isolate(driver, effect):
+            is_far = driver.node == far.driver.node
+            if not isinstance(effect, Dial) or (
+                effect.address == head if is_far else effect.address != far.config.node.listen
+            ):
+                run(driver, effect)
+
+        monkeypatch.setattr(SwarmDriver, "_run_effect", isolate)
+        far = await cluster.start("far")
+        assert await cluster.served("far", 4) == model(1, 3)
+        assert {each.version for each in far.driver.view.complete(STREAM) if each.kind is Route.STEP} >= {2, 3, 4}
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not_come_back(root, monkeypatch, arrives):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
+    monkeypatch.setattr(restore_guard, "_METADATA_STALL_S", 60 if arrives else 0.2)
+    async with Cluster(root) as cluster:
+        trainer = await cluster.join("trainer")
+        for step in range(3):
+            await cluster.publish_sharded(model(1, step), idle=1)
+        await cluster.until(lambda: len(trainer.driver.view.with_metadata(STREAM)) == 3)
+        request, withheld = Requester.send_requests, {(1, 1)}
+
+        def hold_back(picker, peer, patch, *arguments, **options):
+            if patch.version not in withheld:
+                request(picker, peer, patch, *arguments, **options)
+
+        monkeypatch.setattr(Requester, "send_requests", hold_back)
+        await cluster.restore(await cluster.backup())
+        await cluster.until(lambda: len(cluster.head.driver.view.with_metadata(STREAM)) == 2)
+        if arrives:
+            asyncio.get_running_loop().call_later(1.5, withheld.clear)
+        await cluster.publish_sharded(model(1, 3), idle=1)
+        kinds = {each.kind for each in cluster.head.driver.swarm.gossip.routes(STREAM) if each.version == 4}
+        assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
+    root, monkeypatch, arrives
+):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
+    monkeypatch.setattr(restore_guard, "WAIT_S", 60 if arrives else 0.2)
+    async with Cluster(root) as cluster:
+        await cluster.join("host")
+        await cluster.served("host", (await cluster.publish(model(1))).version)
+        file = await cluster.backup()
+        await cluster.served("host", (await cluster.publish(model(1, 1))).version)
+        gossip = cluster.head.driver.swarm.gossip
+        second = gossip.head_digest(STREAM)
+        learn, withheld = Gossip.learn, {gossip.get(second)}
+        monkeypatch.setattr(Gossip, "learn", lambda own, *signed: None if signed in withheld else learn(own, *signed))
+        await cluster.restore(file)
+        gossip = cluster.head.driver.swarm.gossip
+        await cluster.until(lambda: gossip.announced(second))
+        if arrives:
+            asyncio.get_running_loop().call_later(1.5, withheld.clear)
+        assert (await cluster.publish(model(1, 2))).version == 3
+        assert (gossip.head(STREAM).parent == second) == arrives
+        assert await cluster.served("host", 3) == model(1, 2)
 
 
 async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(root):

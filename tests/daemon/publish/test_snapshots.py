@@ -170,8 +170,8 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
             return found
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Noted)
-    # Patches from a frozen version would be made between the publishes, as time allows.
-    monkeypatch.setattr(snapshots.Snapshots, "_freeze", lambda *_: None)
+    # Patches from other versions would be made between the publishes, as time allows.
+    monkeypatch.setattr(snapshots.Snapshots, "_next_start", lambda *_: None)
     made = make_head(root / "head")
     config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1)})
     async with Single(made.home, config).running() as head:

@@ -308,7 +308,7 @@ async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of
     await pair.step()
     async with AsyncClient(pair.host.config.local.socket) as client:
         assert (await client.delta(STREAM, 3, 4, relative=True))["w0"].indices.tolist() == [4]
-    assert (pair.replica.pending.base().version, sent) == (1, [slot.layout.files[1].size] * (slots == 1))
+    assert (pair.replica.pending.base().version, sent) == (1, [slot.layout.files[1].size])
     await pair.read()
 
 

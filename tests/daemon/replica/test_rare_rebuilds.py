@@ -1,6 +1,5 @@
 """What a host writes while nobody reads its files, and when."""
 
-import os
 from types import SimpleNamespace
 
 import pytest
@@ -8,9 +7,7 @@ from daemon.replica.test_on_demand import STREAM, pair  # noqa: F401
 from daemon.single import until
 
 from patchswarm.daemon.replica import on_demand
-from patchswarm.daemon.replica.building import builder, relative_steps
-from patchswarm.daemon.replica.building.relative_steps import MEMORY
-from patchswarm.storage.slots.change_log import ChangeLog
+from patchswarm.daemon.replica.building import builder
 from patchswarm.storage.slots.disk.undo import UndoLog
 
 # ruff: noqa: F811
@@ -50,21 +47,3 @@ async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, m
     await until(lambda: not pair.replica.pending.steps)
     assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
     assert (await pair.read(), any(saved), len(pair.replica.slots.slots())) == (4, not has_room, 1)
-
-
-async def test_a_relative_delta_stays_off_the_disk_within_the_memory_limit(pair, monkeypatch, tmp_path):
-    async def folder_of(start):
-        async with pair.service.open_delta(STREAM, start, start + 1, relative=True) as opened:
-            return os.path.dirname(os.readlink(f"/proc/self/fd/{opened.descriptor}"))  # noqa: PTH115, PTH120
-
-    await pair.step(3)
-    assert await folder_of(1) == str(MEMORY)
-    with monkeypatch.context() as patch:
-        patch.setattr(relative_steps, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=100)))
-        assert await folder_of(2) == str(pair.replica.store.root.parent)
-    pair.replica.rebuilds.delta_memory_bytes = 2
-    with monkeypatch.context() as patch:  # a patch that compresses very well, and whose log was begun on disk
-        patch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 0)
-        patch.setattr(relative_steps, "ChangeLog", lambda layout, *_: ChangeLog(layout, tmp_path, 1 << 30))
-        assert await folder_of(1) == str(pair.replica.store.root.parent)
-    assert await folder_of(2) == str(pair.replica.store.root.parent)

@@ -13,8 +13,11 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.daemon.replica import block_copier, bootstrap, version_reader
 from patchswarm.protocol.chain.snapshot_policy import size_of
+from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
-from patchswarm.protocol.wire.manifest import Route
+from patchswarm.protocol.wire.manifest import Manifest, Route, Transition
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import peek
 from patchswarm.storage.patch import encoder
 from patchswarm.storage.slots.partial_copy import PartialCopy
 
@@ -160,3 +163,29 @@ async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     assert across_sites(*hosts) <= 1.2 * (sum(map(size_of, patches)) + sum(size for _, size in metadata))
     assert [len(host.node.replicas["s"].pending.steps) for host in hosts] == [40, 40]
     await run.check(hosts[0])
+
+
+@pytest.mark.parametrize(("late", "version"), [(ObjectKind.MANIFEST, 3), (ObjectKind.TRANSITION, 2)])
+async def test_a_host_copies_from_its_site_although_records_arrive_late(run, monkeypatch, late, version):
+    await run.begin(1000)
+    await run.check(neighbor := await run.add("x"))
+    await run.step(neighbor)
+    await run.step(neighbor)
+    await run.drop_snapshots(neighbor)
+    polls, record = [], Manifest if late is ObjectKind.MANIFEST else Transition
+    monkeypatch.setattr(bootstrap, "_RECORDS_POLLS", 1 if record is Manifest else 1000)
+
+    def learn(gossip, kind, data, real=Gossip.learn):
+        if kind is not late or peek(data, record).version != version or len(polls) > 30 or run.written:
+            return real(gossip, kind, data)
+        return None
+
+    def is_stuck(joiner, real=bootstrap.Bootstrap._is_stuck):
+        if stuck := real(joiner):
+            polls.append(stuck)
+        return stuck
+
+    monkeypatch.setattr(Gossip, "learn", learn)
+    monkeypatch.setattr(bootstrap.Bootstrap, "_is_stuck", is_stuck)
+    await run.check(host := await run.add("new"))
+    assert across_sites(host) < 0.01 * run.size

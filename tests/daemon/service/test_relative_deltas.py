@@ -2,6 +2,9 @@
 
 import asyncio
 import contextlib
+import os
+import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -20,7 +23,6 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.replica.building.relative_steps import MEMORY
 
 from ..single import head_of, member_of, short_path, until
 
@@ -124,8 +126,8 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
             return await finish(*given, **options)
 
         monkeypatch.setattr(VersionEncoder, "_finish", held)
-        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
-        monkeypatch.setattr(relative_steps, "decode_steps", lambda c, regions: decoded.append(c) or decode(c, regions))
+        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.EARLY_BYTES", 1)
+        monkeypatch.setattr(relative_steps, "decode_steps", lambda c, *rest: decoded.append(c) or decode(c, *rest))
         async with fleet.replica.building_lock:
             waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
             publishing = asyncio.create_task(fleet.step())
@@ -150,6 +152,7 @@ async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
             with pytest.raises(LoadInFullError, match=cause):
                 await fleet.client.next_delta(STREAM, start, 5, end=start + 1, relative=True)
         monkeypatch.setattr(relative_steps, "read_sums", lambda *_: b"")
+        fleet.replica.steps._known_sums.clear()
         for ask in (fleet.client.delta(STREAM, 2, relative=True), fleet.client.sums(STREAM)):
             with pytest.raises(LoadInFullError, match="older head"):
                 await ask
@@ -171,9 +174,10 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
     async with fleet_of() as fleet:
         for _ in range(2):
             await fleet.step()
-        full = {MEMORY, fleet.replica.store.root.parent}
+        fleet.replica.steps.memory_bytes, fleet.replica.steps.grows_with_model = 0, False
+        full = {fleet.replica.store.root.parent}
         disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
-        monkeypatch.setattr("patchswarm.storage.slots.change_log.shutil", disks)
+        monkeypatch.setattr("patchswarm.storage.patch.delta_buffer.shutil", disks)
         fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
         full.add(fleet.replica.slots.directory)
         with pytest.raises(LoadInFullError, match="free space"):
@@ -243,3 +247,67 @@ async def test_both_deltas_between_two_versions_have_their_own_etag():
                 assert (b"patchswarm relative delta 1" in await response.read()) == relative
                 tags.add(response.headers["ETag"])
         assert len(tags) == 2
+
+
+async def mapped(fleet, start):
+    """Return a step's delta as a rank gets it, and the inode and the name of its memory."""
+    delta = await asyncio.to_thread(
+        Client(fleet.member.config.local.socket).delta, STREAM, start, start + 1, relative=True
+    )
+    async with fleet.member.node.service.open_delta(STREAM, start, start + 1, relative=True, mapped=True) as opened:
+        return delta, os.fstat(opened.descriptor).st_ino, Path(f"/proc/self/fd/{opened.descriptor}").readlink()  # noqa: ASYNC240
+
+
+async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it():
+    async with fleet_of() as fleet:
+        for _ in range(4):
+            await fleet.step()
+        held, first, _ = await mapped(fleet, 1)
+        later = {(await mapped(fleet, start))[1] for start in (2, 3, 4)}
+        assert len(later) == 1
+        assert first not in later
+        fleet.check(held, 1, 2)
+        ready = await fleet.client.next_delta(STREAM, 4, 5, relative=True)
+        assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
+
+
+@pytest.mark.parametrize("lack", ["nothing", "limit", "free memory", "a right guess"])
+async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, lack):
+    async with fleet_of() as fleet:
+        await fleet.step()
+        if lack == "free memory":
+            monkeypatch.setattr(relative_steps, "free_memory_bytes", lambda: 1000)
+        elif lack != "nothing":
+            fleet.replica.steps.memory_bytes, fleet.replica.steps.grows_with_model = 2000, False
+            monkeypatch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 5 * (lack == "limit"))
+        delta, _, name = await mapped(fleet, 1)
+        assert name.parent == (Path("/") if lack == "nothing" else fleet.replica.store.root.parent)
+        fleet.check(delta, 1, 2)
+
+
+async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.EARLY_BYTES", 1)
+    async with fleet_of() as fleet:
+        await fleet.step()
+        last, _, _ = await mapped(fleet, 1)
+        await fleet.step()
+        patch = fleet.replica.pending.steps[-1]
+        await until(lambda: not fleet.replica.steps.lacks(patch.attempt, (1 << patch.parts[0].count) - 1))
+        monkeypatch.setattr(relative_steps, "decode_steps", None)
+        fleet.check((await mapped(fleet, 1))[0], 1, 2)  # a slower rank still finds it
+        fleet.check((await mapped(fleet, 2))[0], 2, 3)
+        fleet.check(last, 1, 2)
+
+
+async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch):
+    async with fleet_of() as fleet:
+        await fleet.step()
+        inode = (await mapped(fleet, 1))[1]
+
+        def is_held():
+            return bool(re.search(rf" {inode} +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text()))
+
+        assert is_held()
+        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 0.01)
+        await fleet.client.next_delta(STREAM, 1, 5, relative=True)
+        await until(lambda: not is_held())

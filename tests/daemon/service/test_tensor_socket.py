@@ -112,6 +112,15 @@ async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatc
     assert bool(by_python) is not trainer_asks
 
 
+@pytest.mark.parametrize(("dtype", "count"), [("F4", 4096), ("U8", 2048), ("BF16", 1024), ("I64", 256)])
+async def test_a_small_tensor_whose_sparse_record_would_be_too_large_arrives_whole(head, dtype, count):
+    publisher, rng = Publisher("s", client=Client(head.config.local.socket)), np.random.default_rng(0)
+    for version in 1, 2:
+        data = rng.bytes(2048)
+        await asyncio.to_thread(publisher.publish, state() | {"small": Raw(dtype, (count,), data)})
+        assert data in b"".join(files(await head.committed("s", version)).values())
+
+
 async def test_a_trainer_that_fails_during_a_step_frees_the_encoder(head, monkeypatch):
     publisher = Publisher("s", client=Client(head.config.local.socket))
     await asyncio.to_thread(publisher.publish, state())

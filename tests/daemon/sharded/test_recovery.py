@@ -20,12 +20,13 @@ from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.pki.rotation import rotate
+from patchswarm.daemon.replica.patch_supply import PatchSupply
 from patchswarm.daemon.service.tensors import sharded_session
-from patchswarm.daemon.sharded import step_copies
+from patchswarm.daemon.sharded import recovery, step_copies
 from patchswarm.daemon.sharded.part import Part
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
 from patchswarm.protocol.wire.manifest import Route
-from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.errors import NoSpaceError, NotRetainedError
 from patchswarm.storage.shares.parent_draft import ParentDraft, Window
 
 pytest.importorskip("torch")
@@ -262,3 +263,19 @@ async def test_bytes_that_nobody_has_are_sent_whole_with_a_warning(run):
     assert run.snapshots() == [1, 3]
     await run.reach(late := await run.add("late", "far"), 3)
     await run.check_files(late)
+
+
+async def test_the_search_for_the_ranks_version_ends_where_the_retained_steps_do(run, monkeypatch):
+    async def patch_to(supply, manifest, real=PatchSupply.patch_to):
+        if (version := supply._driver.view.manifest(manifest).version) <= 3:
+            awaited.append(version)
+            raise NotRetainedError("its offer was stale")
+        return await real(supply, manifest)
+
+    awaited = []
+    for _ in range(3):
+        await run.step("Hab")
+    monkeypatch.setattr(recovery, "_VERSIONS_AT_ONCE", 1)
+    monkeypatch.setattr(PatchSupply, "patch_to", patch_to)
+    await run.step("Hba")
+    assert awaited == [3]

@@ -141,3 +141,37 @@ def test_versions_faster_than_the_link_are_skipped_and_nobody_stands_still(world
         reached.append(len(mate.held))
     assert max(map(reached.count, reached)) * 0.4 <= 2.0, "seconds without a new version"
     world.until(lambda: mate.has(version), 60)
+
+
+@pytest.mark.parametrize(
+    ("role", "held", "fetched"), [("trainer", 80, 80), ("head", 80, 80), ("head", 8, 8), ("new", 80, 1)]
+)
+@pytest.mark.parametrize("is_penalized", [False, True])
+def test_a_seeding_node_fetches_the_metadata_of_its_patches_a_few_at_a_time(world, role, held, fetched, is_penalized):
+    holder, seeder = world.add("head", seeds=()), world.add("seeder")
+    planner = seeder.swarm.downloader.planner
+    planner.seeding.add(world.publisher.stream)
+    holder.say([world.publisher.record()])
+    seeder.say([world.publisher.record()])
+    head, trainer = (seeder.node if name == role else bytes(32) for name in ("head", "trainer"))
+    versions = []
+    for number in range(1, 81):
+        made = world.publisher.version(number, node=head, source=versions[-1].digest if versions else b"", chunks=1)
+        (first,) = made.transition.parts
+        made.transition = structs.replace(made.transition, parts=(first, structs.replace(first, node=trainer, first=1)))
+        versions.append(made)
+        seeder.say(made.end())
+    holder.swarm.downloader.planner.seeding.add(world.publisher.stream)
+    world.run(2)
+    if is_penalized:
+        next(iter(seeder.swarm.peers.values())).strike(world.now_s)
+    for made in versions[:held]:
+        holder.store |= made.lists
+        for name in made.lists:
+            holder.swarm.downloader.stored(name, world.now_s)
+    holder.act()
+    wanted, counts = planner.wanted_metadata, []
+    planner.wanted_metadata = lambda: counts.append(len(wanted())) or wanted()
+    world.run(10)
+    assert seeder.store.keys() == {name for each in versions[held - fetched : held] for name in each.lists}
+    assert max(counts) <= 32

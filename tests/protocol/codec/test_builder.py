@@ -9,6 +9,7 @@ from support.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.encode.dense import is_dense_smaller
+from patchswarm.protocol.codec.encode.events import Events, rebuild_piece, scan_range
 from patchswarm.protocol.codec.format.record import MAX_OVERHEAD, MAX_TABLES, SPARSE, STEPS, Reader
 from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
@@ -153,3 +154,14 @@ def test_with_one_band_every_range_with_old_bytes_gets_steps_in_records_of_bound
             start, record = reader._at, reader.record(tables)
             assert record.type in (SPARSE, STEPS)
             assert reader._at - start <= sum(each.size for each in record.segments) + MAX_OVERHEAD
+
+
+@pytest.mark.parametrize("kind", list(Kind))
+def test_a_piece_is_rebuilt_from_its_old_bytes_and_its_events(kind):
+    old, new, out = np.random.default_rng(0).integers(0, 256, (3, 2048), np.uint8)
+    new[::3] = old[::3]
+    events = Events.allocate(2, 8192)
+    for at in 0, 1024:
+        scan_range(events, 0, int(kind), 64 + at, 1024, old.ctypes.data + at, new.ctypes.data + at)
+    rebuild_piece(events, events.pieces[0], out.ctypes.data)
+    assert np.array_equal(out, new)

@@ -12,6 +12,7 @@ from support import codec_reference
 from support.codec import Slot, apply_both, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.decode.steps import decode_steps
 from patchswarm.protocol.dtypes import Kind
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "codec"
@@ -80,3 +81,18 @@ def test_there_is_a_golden_file_for_every_kind_and_record_type():
     for kind in Kind:
         cases = json.loads((GOLDEN / f"{kind.name}.json").read_text())
         assert {case["record"] for case in cases} == {"SPARSE", "STEPS", "VALUES", "RAW"}
+
+
+@pytest.mark.parametrize("step_bits", [1, 12, 18, 22, 26, 30, 50])
+@pytest.mark.parametrize("outliers", [0, 0.02])
+def test_long_runs_of_events_decode_on_both_sides_of_32_bits(step_bits, outliers):
+    rng = np.random.default_rng(step_bits)
+    before = np.full(100_000, 1 << 61)
+    after, spots = before.copy(), rng.choice(before.size, 3001, replace=False)
+    bits = np.where(rng.random(spots.size) < outliers, rng.integers(1, 60, spots.size), step_bits)
+    after[spots] += rng.choice([-1, 1], spots.size) * rng.integers(1, 1 << bits)
+    before, after = before.view(np.uint8), after.view(np.uint8)
+    (chunk,) = encode_spans([Span(0, Kind.F64, 0, before, after)], CodecOptions(bands=1), 1 << 20)
+    (batch,) = decode_steps(chunk.data, np.array([[Kind.F64, before.size]]))
+    assert batch.positions.tolist() == sorted(spots)
+    assert np.array_equal(batch.new, (after.view("u8") - before.view("u8"))[batch.positions])

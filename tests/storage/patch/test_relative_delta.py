@@ -1,6 +1,7 @@
 """Chunks become a relative delta without their old values, and a malformed one does no harm."""
 
 import contextlib
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,16 +12,18 @@ from support.codec import changed_copy, random_bytes, spans_of
 from support.relative import steps_between
 
 from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
+from patchswarm.daemon.client.errors import LocalError
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.decode import merge, steps
 from patchswarm.protocol.codec.decode.batches import Batch
 from patchswarm.protocol.codec.decode.chunk_index import KIND, index_chunk
 from patchswarm.protocol.dtypes import SAFETENSORS_KINDS, WIDTHS, Kind
 from patchswarm.protocol.errors import CodecError
+from patchswarm.protocol.mapped_delta import PREFIX
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage.errors import LoadInFullError
-from patchswarm.storage.patch.logged_delta import RelativeDelta
-from patchswarm.storage.slots.change_log import ChangeLog
+from patchswarm.storage.patch.delta_buffer import DeltaMemory
+from patchswarm.storage.patch.relative_delta import RelativeDelta, StepLog
 
 FORMATS = [(dtype, kind) for dtype, kind in SAFETENSORS_KINDS.items() if dtype != "F4"]
 FORMATS += [("U8", Kind.F4), ("U8", Kind.I4), ("I32", Kind.I4)]
@@ -40,14 +43,28 @@ def decoded(layout, chunks):
 
 def delta_of(layout, patches, folder):
     """The delta of some patches, each a list of batches."""
-    logs, sums = [], np.zeros(len(layout.files[0].regions), np.uint64)
-    for batches in patches:
-        logs.append(ChangeLog(layout, folder, 1 << 30))
-        assert all(map(logs[-1].append, batches))
-        logs[-1].finish()
-    with RelativeDelta(layout, logs, [sums, sums], 2).write(folder, {"format": RELATIVE_FORMAT}) as file:
+    buffer, sums = DeltaMemory().take(1 << 30, 1 << 30), np.zeros(len(layout.files[0].regions), np.uint64)
+
+    def moved(array):
+        (copy := buffer.allocate(array.nbytes).view(array.dtype))[:] = array
+        return copy
+
+    logs, words = [StepLog(layout, buffer) for _ in patches], {"format": RELATIVE_FORMAT, "label": 'é"%'}
+    for log, batches in zip(logs, patches, strict=True):
+        for each in batches:
+            log.append(
+                replace(each, new=moved(each.new), positions=None if each.positions is None else moved(each.positions))
+            )
+    made = RelativeDelta(layout, buffer, logs, [sums, sums], 2)
+    made.finish(words)
+    with made.write(folder, words) as file:
         file.seek(0)
-        return Delta(np.frombuffer(file.read(), np.uint8))
+        copied, mapped = Delta(np.frombuffer(file.read(), np.uint8)), Delta(buffer.data)
+    assert (mapped.formats, mapped.size_bytes, mapped.label) == (copied.formats, copied.size_bytes, copied.label)
+    for name, changed in copied.items():
+        assert np.array_equal(mapped[name].indices, changed.indices)
+        assert np.array_equal(mapped[name].values, changed.values)
+    return mapped
 
 
 @settings(max_examples=120, deadline=None)
@@ -120,3 +137,27 @@ def test_a_mutated_chunk_is_refused_or_gives_a_valid_delta(tmp_path):
                     delta_of(layout, [batches] * (1 + survivors % 2), tmp_path)  # the reader checks every index
                 survivors += 1
     assert survivors > 20
+
+
+def test_a_tensor_that_was_decoded_in_one_piece_is_not_copied(tmp_path):
+    segments = np.array([(0, 0, 1 << 20), (0, 1 << 20, 1 << 20), (1, 4096, 1 << 20)])
+    positions = np.arange(0, 3 << 19, 64, dtype=np.uint32)
+    batch = Batch(Kind.BF16, segments, positions, None, np.ones(positions.size, np.uint16))
+    delta = delta_of(layout_of("BF16", Kind.BF16, [2 << 20] * 2), [[batch]], tmp_path)
+    assert delta["t1"].indices.tolist() == list(range(2048, 2048 + (1 << 19), 64))
+    assert delta.body.size < 6 * positions.size + 256
+
+
+def test_a_damaged_mapped_delta_is_refused_or_stays_within_its_tensors(tmp_path):
+    batch = Batch(Kind.BF16, np.array([(0, 0, 80), (1, 0, 80)]), np.arange(0, 80, 9, np.uint32), None, np.ones(9, "u2"))
+    whole = delta_of(layout_of("BF16", Kind.BF16, [80, 80]), [[batch]], tmp_path).body.base
+    raw, refused = whole[: sum(PREFIX.unpack_from(whole.data)[1:])], 0
+    for at, bit in np.ndindex(raw.size, 8):
+        (damaged := raw.copy())[at] ^= 1 << bit
+        try:
+            delta = Delta(damaged)
+        except LocalError:
+            refused += 1
+        else:
+            assert all((np.diff(np.r_[-1, each.indices, np.prod(each.shape)]) > 0).all() for each in delta.values())
+    assert refused > raw.size

@@ -11,8 +11,10 @@ from patchswarm.protocol.dtypes import BITS, Kind
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
+from patchswarm.storage import ram_folder
 from patchswarm.storage.errors import StorageError
-from patchswarm.storage.shares.baseline import Baseline, State
+from patchswarm.storage.files import Files
+from patchswarm.storage.shares.baseline import Baseline, State, leave_ram
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
 from patchswarm.storage.shares.in_place import InPlaceChunk, Rank
@@ -30,7 +32,7 @@ class Share:
         self.layout = BatchLayout(Layout((File("f", regions),)).encode())
         self.batch = self.layout.place([(number, size, size) for number, size in enumerate(SIZES)])
 
-    def encode(self, data, parent, attempt=None):
+    def encode(self, data, parent, attempt=None, nodes=0):
         baseline = Baseline(self.folder / "state", self.folder / "data")
         baseline.rewind(parent)
         encoder = ShareEncoder(self.layout, baseline, None, Mode.INCREMENTAL, codec=CodecOptions(), chunks=4)
@@ -41,7 +43,7 @@ class Share:
         expected = [plain_sum(part, BITS[self.kind], len(part)) for part in parts]
         assert np.frombuffer(self.layout.version_sums([reported]), "<u8").tolist() == expected
         if attempt:
-            baseline.prepare(State(attempt, b"", encoder.checksums, [], kept if self.keeps_sums else b""))
+            baseline.prepare(State(attempt, b"", encoder.checksums, [], kept if self.keeps_sums else b"", nodes=nodes))
         return list(encoder.patches[0].chunks)
 
     def applied(self, chunks, old):
@@ -216,3 +218,40 @@ def test_the_undo_log_of_the_previous_release_is_replayed(tmp_path):
 
     rows.encode(rows.first, b"one")
     assert rows.left == []
+
+
+@pytest.mark.parametrize("cause", ["the job ends", "memory runs short"])
+def test_a_share_moves_to_ram_and_back_and_still_gives_small_steps(tmp_path, monkeypatch, cause):
+    (ram := tmp_path / "ram").mkdir()
+    monkeypatch.setattr(ram_folder, "MEMORY", ram)
+    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    share, data = Share(tmp_path, Kind.BF16), np.random.default_rng(0).integers(0, 256, sum(SIZES), np.uint8)
+    share.encode(data, b"", b"1" * 16)
+    for free_bytes, parent, attempt in (1 << 30, b"1" * 16, b"2" * 16), (0, b"2" * 16, b"3" * 16):
+        monkeypatch.setattr(ram_folder, "free_memory_bytes", free_bytes.__int__)
+        if free_bytes or cause == "memory runs short":
+            baseline = Baseline(tmp_path / "state", tmp_path / "data")
+            baseline.rewind(parent)
+            baseline.settle(2 * data.size, 2, may_use_ram=True)
+            assert baseline.is_costly() == (not free_bytes)
+        else:
+            leave_ram(tmp_path / "data")
+        assert (tmp_path / "data").is_symlink() == any(ram.iterdir()) == bool(free_bytes)
+        data[::1000] += 1
+        assert 0 < sum(map(len, share.encode(data, parent, attempt))) < 2000
+
+
+@pytest.mark.parametrize(("before", "nodes", "in_ram"), [(2, 2, True), (3, 3, True), (3, 2, False)])
+def test_a_share_needs_room_for_its_own_size_unless_fewer_nodes_remain(tmp_path, monkeypatch, before, nodes, in_ram):
+    (ram := tmp_path / "ram").mkdir()
+    monkeypatch.setattr(ram_folder, "MEMORY", ram)
+    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
+    monkeypatch.setattr(ram_folder, "free_memory_bytes", lambda: ram_folder.SPARE * BATCH_BYTES)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    Share(tmp_path, Kind.BF16).encode(np.zeros(sum(SIZES), np.uint8), b"", b"1" * 16, before)
+    baseline = Baseline(tmp_path / "state", tmp_path / "data")
+    baseline.rewind(b"1" * 16)
+    for _ in "a publish that fails", "its retry":
+        baseline.settle(2 * BATCH_BYTES, nodes, may_use_ram=True)
+        assert (tmp_path / "data").is_symlink() == in_ram

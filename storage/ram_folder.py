@@ -1,0 +1,193 @@
+"""Move a folder that every step rewrites to RAM while it fits there with room to spare, and back when it does not.
+
+Its path stays the same, as a link to `MEMORY/patchswarm-ram-*/SECRET`. Only those who can read the link learn the
+secret name, so the folder is as private as before. It is gone after a reboot, and so must hold nothing irreplaceable.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import shutil
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from .cgroup import free_memory_bytes
+from .errors import NoSpaceError
+from .files import Files, make_folders, remove_tree
+
+MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- the names in it cannot be guessed
+MIN_BYTES: Final = 64 << 20
+"""A smaller folder is cheap to rewrite on any disk."""
+
+SPARE: Final = 4
+"""A folder moves to RAM if it fits the free memory so many times. It moves back if it does not fit twice more."""
+
+_PREFIX: Final = "patchswarm-ram-"
+_OWNER: Final = "owner"
+
+
+class RamFolder:
+    """The folder at `path`, wherever it is. One call at a time. Methods raise OSError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._aside = path.with_name(f".moving-{path.name}")
+        self._unlock: Callable[[], object] = lambda: None
+
+    @property
+    def is_in_ram(self) -> bool:
+        """Whether the path is a link that this class has made."""
+        return _outer(self.path) is not None
+
+    def open(self) -> None:
+        """Claim the folder in RAM, or drop a link whose folder is gone or belongs to the original of a copied home."""
+        if self._aside.exists() and not os.path.lexists(self.path):  # a crash has interrupted `_switch`
+            self._aside.rename(self.path)
+        remove_tree(Files(), self._aside)
+        if (outer := _outer(self.path)) is not None:
+            if _is_owned(outer, self.path):
+                self._claim(outer)
+            else:
+                self.path.unlink()
+
+    def heal(self) -> None:
+        """Drop the link if another process has deleted the folder in RAM."""
+        if not self.path.exists() and self.is_in_ram:
+            self.path.unlink()
+
+    def room_bytes(self) -> int:
+        """Return how much more would fit into RAM."""
+        with suppress(OSError):
+            if os.access(MEMORY, os.W_OK):
+                return min(free_memory_bytes() or 0, Files().free_bytes(MEMORY))
+        return 0
+
+    def belongs_in_ram(self, size_bytes: int, held_bytes: int) -> bool:
+        """Return where a folder should be that holds `held_bytes` and is about to hold `size_bytes`."""
+        if self.is_in_ram:
+            return self.room_bytes() >= 3 * size_bytes - min(held_bytes, 2 * size_bytes)
+        if size_bytes < MIN_BYTES or self.path.is_symlink() or self.room_bytes() < SPARE * max(size_bytes, held_bytes):
+            return False
+        make_folders(Files(), self.path)
+        return not (Files().is_in_memory(self.path) or self.path.is_mount() or _outlives_job())
+
+    def is_costly(self, size_bytes: int) -> bool:
+        """Return whether a folder of this size is worth a warning, because it is large and on a disk."""
+        with suppress(OSError):
+            return size_bytes >= MIN_BYTES and not (self.is_in_ram or Files().is_in_memory(self.path))
+        return False
+
+    @contextmanager
+    def moving(self) -> Iterator[Callable[[], None]]:
+        """Copy the folder to its other place, and yield a function that makes the path lead there.
+
+        The copy that the path does not lead to is deleted afterwards. Also raises NoSpaceError.
+        """
+        outer = _outer(self.path)
+        remove_tree(Files(), self._aside)
+        try:
+            if outer is None:
+                self._claim(outer := Path(tempfile.mkdtemp(prefix=_PREFIX, dir=MEMORY)))
+                (outer / _OWNER).symlink_to(self.path.absolute())
+                outer.chmod(0o711)
+                copy = outer / secrets.token_hex(16)
+            else:
+                self.check_disk()
+                copy = self._aside
+            _copy(self.path, copy)
+            yield lambda: self._switch(copy)
+        finally:
+            remove_tree(Files(), self._aside)
+            if outer is not None and not self.is_in_ram:
+                remove_tree(Files(), outer)
+                self._unlock()
+
+    def check_disk(self) -> None:
+        """Raise NoSpaceError unless the disk has room for the folder, and a tenth more."""
+        size_bytes = sum(path.lstat().st_size for path in self.path.rglob("*"))
+        if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.1:
+            raise NoSpaceError(f"{self.path.parent} has {free_bytes} bytes free, too few for {size_bytes} from RAM")
+
+    def free(self) -> None:
+        """Delete the folder if it is in RAM."""
+        if (outer := _outer(self.path)) is not None:
+            if _is_owned(outer, self.path):
+                remove_tree(Files(), outer)
+            self.path.unlink(missing_ok=True)
+            self._unlock()
+
+    def _switch(self, copy: Path) -> None:
+        if copy == self._aside:
+            self.path.unlink()
+            copy.rename(self.path)
+            return
+        self.path.rename(self._aside)
+        try:
+            self.path.symlink_to(copy)
+        except OSError:
+            self._aside.rename(self.path)
+            raise
+
+    def _claim(self, outer: Path) -> None:
+        """Lock the folder against `free_orphans` in another container, from which the link cannot be seen."""
+        self._unlock()
+        descriptor = os.open(outer, os.O_RDONLY | os.O_CLOEXEC)
+        self._unlock = weakref.finalize(self, os.close, descriptor)
+        fcntl.flock(descriptor, fcntl.LOCK_SH)
+
+
+def free_orphans() -> None:
+    """Delete this user's folders in RAM whose homes were deleted or moved."""
+    for outer in MEMORY.glob(f"{_PREFIX}*"):
+        with suppress(OSError):
+            descriptor = os.open(outer, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if os.fstat(descriptor).st_uid == os.geteuid() and _outer((outer / _OWNER).readlink()) != outer:
+                    remove_tree(Files(), outer)
+            finally:
+                os.close(descriptor)
+
+
+def _outlives_job() -> bool:
+    """Whether this is a Slurm job that shares MEMORY with the node, where a kill would leave the folder to others."""
+
+    def device(process: str) -> list[str]:
+        rows = map(str.split, Path(f"/proc/{process}/mountinfo").read_text(errors="replace").splitlines())
+        return [row[2] for row in rows if row[4] == str(MEMORY)][-1:]
+
+    try:
+        return "SLURM_JOB_ID" in os.environ and device("self") == device("1")
+    except OSError:
+        return True
+
+
+def _outer(link: Path) -> Path | None:
+    with suppress(OSError):
+        if (outer := link.readlink().parent).parent == MEMORY and outer.name.startswith(_PREFIX):
+            return outer
+    return None
+
+
+def _is_owned(outer: Path, link: Path) -> bool:
+    with suppress(OSError):
+        own, named = link.lstat(), (outer / _OWNER).readlink().lstat()
+        return link.is_dir() and outer.lstat().st_uid == own.st_uid and os.path.samestat(own, named)
+    return False
+
+
+def _copy(source: Path, target: Path) -> None:
+    target.mkdir()
+    with suppress(PermissionError):  # first, so that the files inherit the group as the originals did
+        os.chown(target, -1, source.stat().st_gid)
+    shutil.copymode(source, target)
+    try:
+        shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+    except shutil.Error as error:  # it lists every file
+        raise OSError(f"{source} cannot be copied: {error.args[0][0][2]}") from None

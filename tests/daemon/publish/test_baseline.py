@@ -1,0 +1,305 @@
+"""A new head keeps one copy, in RAM where that is safe, and makes cumulative patches without a second one."""
+
+import asyncio
+import contextlib
+import shutil
+import threading
+import time
+from unittest.mock import AsyncMock, Mock
+
+import numpy as np
+import pytest
+from daemon.nodes import make_head
+from daemon.single import Single, member_of, until
+from msgspec.structs import replace
+from support.checkpoints import model, stepped, write
+
+from patchswarm.daemon.client import calls
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.publish import bases, version_encoder
+from patchswarm.daemon.replica import schedule
+from patchswarm.daemon.replica.bootstrap import Bootstrap
+from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.replica.building.patch_reader import chunk_names
+from patchswarm.protocol.chain.snapshot_policy import size_of
+from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage import ram_folder
+from patchswarm.storage.checkpoint.base import verify_base
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.files import Files
+from patchswarm.storage.slots import manager
+
+STREAM = "qwen"
+
+
+def contents(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir() if not path.name.startswith(".")}
+
+
+class Rig:
+    def __init__(self, root):
+        self.root, self.made, self.ram = root, make_head(root / "head"), root / "ram"
+        self.tensors, self.random, self.count = model(1, layers=1, width=128), np.random.default_rng(0), 0
+        self.free_bytes = 1 << 30
+
+    @contextlib.asynccontextmanager
+    async def running(self, baseline="auto", **options):
+        config = self.made.config
+        storage = replace(config.storage, baseline=baseline, min_interval_s=0.0)
+        config = replace(config, storage=storage, stream={STREAM: Stream(**options)})
+        async with Single(self.made.home, config).running() as self.head:
+            yield self.head
+
+    @property
+    def slots(self):
+        return self.head.node.replicas[STREAM].slots
+
+    def patches(self, kind):
+        return sorted(
+            (e for e in self.head.driver.swarm.gossip.routes(STREAM) if e.kind is kind), key=lambda e: e.version
+        )
+
+    def copies(self):
+        """The numbers of copies in RAM and on the disk."""
+        return tuple(len(list(each.rglob("metrics.json"))) for each in (self.ram, self.made.home.root))
+
+    async def step(self, **options):
+        self.tensors, self.count = stepped(self.tensors, self.random, 0.002), self.count + 1
+        self.last = write(self.root / f"c{self.count}", self.tensors, side={"metrics.json": b"1" * self.count})
+        made = await self.head.publish(STREAM, self.last, **options)
+        assert contents(made.slot.path) == contents(self.last)
+        assert self.count == 1 or made.patch_bytes < made.full_bytes / 20
+
+
+@pytest.fixture
+def rig(root, monkeypatch):
+    (rig := Rig(root)).ram.mkdir()
+    monkeypatch.setattr(ram_folder, "MEMORY", rig.ram)
+    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
+    monkeypatch.setattr(ram_folder, "free_memory_bytes", lambda: rig.free_bytes)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    return rig
+
+
+async def test_the_one_copy_follows_the_free_memory_without_looking_damaged(rig):
+    async with rig.running():
+        for rig.free_bytes, copies in (1 << 30, (1, 0)), (1000, (0, 1)), (1 << 30, (1, 0)):
+            for _ in range(2):
+                await rig.step()
+                assert rig.copies() == copies
+                assert rig.head.node.service.status(STREAM).last_error is None
+        assert not rig.slots.doubts.all
+    async with rig.running("slot_dir"):
+        await rig.step()
+        assert rig.copies() == (0, 1)
+    assert not list(rig.ram.iterdir())
+
+
+async def test_a_base_is_never_only_in_ram(rig):
+    async with rig.running():
+        await rig.step(register_only=True)
+        await rig.step()
+        assert rig.copies() == (0, 1)
+
+
+@pytest.mark.parametrize("waits", [False, True], ids=["publish at once", "by itself"])
+@pytest.mark.parametrize("is_lost", [False, True], ids=["torn", "lost"])
+async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypatch, waits, is_lost):
+    async with rig.running():
+        for number in range(3):
+            await rig.step(register_only=not number)
+        torn = rig.slots.current().path
+    for path in torn.glob("*.safetensors"):
+        path.chmod(0o644)
+        path.write_bytes((rig.root / "c2" / path.name).read_bytes())
+    if is_lost:
+        shutil.rmtree(torn)
+    monkeypatch.setattr(Files, "boot_id", lambda _: bytes(16))
+    async with rig.running():
+        if waits:
+            await until(rig.slots.current)
+            assert contents(rig.slots.current().path) == contents(rig.last)
+        await rig.step()
+        assert not rig.patches(Route.FULL)
+        await until(lambda: rig.head.node.replicas[STREAM].base.source is None)
+
+
+@pytest.mark.parametrize(("baseline", "is_touched"), [("auto", False), ("standby", False), ("auto", True)])
+async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, monkeypatch, baseline, is_touched):
+    def slowly(*arguments):
+        time.sleep(4)  # longer than a host without a chain waits before it copies blocks
+        return verify_base(*arguments)
+
+    async with contextlib.AsyncExitStack() as stack:
+        async with rig.running() as head:
+            member = await stack.enter_async_context(member_of(head, rig.root))
+            for number in range(3):
+                await rig.step(register_only=not number)
+                await member.committed(STREAM, rig.count)
+            lost, chunk = rig.slots.current().path, chunk_names(head.store, rig.patches(Route.STEP)[0])[-1]
+            head.store.remove(chunk)
+        shutil.rmtree(lost)
+        if is_touched:
+            (rig.root / "c1/metrics.json").touch()
+        monkeypatch.setattr(bases, "verify_base", verify := Mock(wraps=slowly))
+        monkeypatch.setattr(Bootstrap, "_join", join := AsyncMock())
+        async with rig.running(baseline) as head:
+            await rig.step()
+            assert (verify.call_count, join.call_count) == (1, 0)
+            assert head.store.has(chunk)
+            assert not rig.patches(Route.FULL)
+
+
+async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_once(rig, monkeypatch):
+    async with rig.running():
+        for number in range(2):
+            await rig.step(register_only=not number)
+        lost = rig.slots.current().path
+    shutil.rmtree(lost)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(bases, "verify_base", verify := Mock(wraps=bases.verify_base))
+    rebuild = VersionBuilder.rebuild
+    monkeypatch.setattr(VersionBuilder, "rebuild", failing := Mock(side_effect=NoSpaceError("the disk is full")))
+    async with rig.running() as head:
+        await until(lambda: failing.call_count >= 3)
+        assert "the disk is full" in str(head.node.service.status(STREAM).last_error)
+        with monkeypatch.context() as outage:
+            outage.setattr(head.driver.swarm.downloader.planner, "obtainable_chain", lambda *_: None)
+            await until(lambda: head.node.replicas[STREAM].base.source is None)
+        monkeypatch.setattr(VersionBuilder, "rebuild", rebuild)
+        await until(rig.slots.current)
+        await rig.step()
+        assert verify.call_count == 1
+
+
+async def test_a_base_that_changes_after_its_hash_is_not_copied(rig, monkeypatch):
+    def then_change(*arguments):
+        source = verify_base(*arguments)
+        (rig.last / "other").write_bytes(b"2")
+        (rig.last / "other").replace(rig.last / "metrics.json")
+        return source
+
+    async with rig.running():
+        await rig.step(register_only=True)
+        lost = rig.slots.current().path
+    shutil.rmtree(lost)
+    monkeypatch.setattr(bases, "verify_base", then_change)
+    async with rig.running() as head:
+        await until(lambda: "changed while" in str(head.node.service.status(STREAM).last_error))
+        assert not rig.slots.slots()
+
+
+async def test_leases_on_both_copies_send_a_publish_to_disk_if_a_third_does_not_fit(rig):
+    async with rig.running() as head:
+        for _ in range(2):
+            await rig.step()
+            await head.node.service.lease(STREAM, None, 60)
+        rig.free_bytes = rig.slots.current().layout.size * 3 // 2
+        await rig.step()
+        assert rig.copies() == (0, 3)
+
+
+async def test_the_third_slot_of_an_earlier_release_is_freed(rig):
+    async with rig.running("standby") as head:
+        await rig.step()
+        rig.slots.inventory.pin(first := rig.slots.current())
+        head.node._catalog.put(f"anchor/{STREAM}", first.manifest)
+        for _ in range(2):
+            await rig.step()
+        await until(lambda: [each.version for each in rig.slots.slots()] == [1, 3, 3])
+    async with rig.running("standby"):
+        await until(lambda: [each.version for each in rig.slots.slots()] == [3, 3])
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["reboot", "logout"])
+async def test_the_version_after_a_loss_of_the_ram_is_an_ordinary_step(rig, is_running):
+    async with rig.running():
+        for _ in range(3):
+            await rig.step()
+        if is_running:
+            shutil.rmtree(*rig.ram.iterdir())
+            await rig.step()
+    if not is_running:
+        shutil.rmtree(*rig.ram.iterdir())
+    async with rig.running():
+        await rig.step()
+        await rig.step()
+        assert (rig.copies(), len(rig.patches(Route.FULL))) == ((1, 0), 1)
+
+
+async def test_a_reader_neither_blocks_a_publish_nor_sees_it(rig, monkeypatch):
+    monkeypatch.setattr(manager, "STANDBY_COMMITS", 3)
+    async with rig.running() as head:
+        await rig.step()
+        lease, first = await head.node.service.lease(STREAM, None, 60), rig.last
+        await rig.step()
+        assert contents(rig.slots.directory / "v1") == contents(first)
+        await head.node.service.release(STREAM, lease.lease)
+        for _ in range(3):
+            await rig.step()
+        await until(lambda: rig.copies() == (1, 0))
+
+
+async def test_a_reader_that_had_to_wait_for_a_publish_does_not_wait_for_the_next(rig, monkeypatch):
+    began, go = threading.Event(), threading.Event()
+
+    class Slow(version_encoder.PatchEncoder):
+        def run(self):
+            began.set()
+            go.wait(60)
+            return super().run()
+
+    async with rig.running() as head:
+        await rig.step()
+        monkeypatch.setattr(version_encoder, "PatchEncoder", Slow)
+        for waits in True, False:
+            began.clear()
+            go.clear()
+            publishing = asyncio.create_task(rig.step())
+            await until(began.is_set)
+            assert (await head.node.service.wait(STREAM, 1, 0)).version == rig.count - 1
+            assert calls.may_write_files(head.node.service.status(STREAM))
+            leasing = asyncio.create_task(head.node.service.lease(STREAM, None, 60))
+            await until(lambda: not rig.slots.keeps_one) if waits else await leasing
+            go.set()
+            await publishing
+            assert (await leasing).version == 2
+            await head.node.service.release(STREAM, leasing.result().lease)
+
+
+async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_frees_it(rig):
+    (folder := ram_folder.RamFolder(rig.root / "a" / "slots")).path.mkdir(parents=True)
+    (folder.path / "metrics.json").write_text("1")
+    with folder.moving() as switch:
+        switch()
+    shutil.copytree(rig.root / "a", rig.root / "b", symlinks=True)
+    ram_folder.RamFolder(rig.root / "b" / "slots").open()
+    assert not list((rig.root / "b").iterdir())
+    shutil.rmtree(rig.root / "a")
+    ram_folder.free_orphans()
+    assert rig.copies() == (1, 0)  # its process still has it
+    del folder, switch
+    ram_folder.free_orphans()
+    assert not list(rig.ram.iterdir())
+
+
+@pytest.mark.parametrize("bands", [1, 4])
+@pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
+async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use_it(rig, rebuild, bands):
+    async with rig.running(bands=bands) as head:
+        async with member_of(head, rig.root, rebuild=rebuild) as member:
+            await rig.step()
+            first = await member.committed(STREAM, 1)
+            await until(lambda: head.driver.swarm.gossip.nodes[member.driver.node].all_heads)
+        for _ in range(16):
+            await rig.step()
+        if rebuild == "on_demand":
+            assert await head.node._anchors[STREAM]._look()
+            assert not rig.patches(Route.SKIP)
+            return
+        await until(lambda: rig.patches(Route.SKIP))
+        (patch,) = rig.patches(Route.SKIP)
+        assert (patch.source, patch.version, rig.copies()) == (first.manifest, 17, (1, 0))
+        assert size_of(patch) < sum(map(size_of, rig.patches(Route.STEP)))
+        async with Single(member.home, member.config).running() as back:
+            assert contents((await back.committed(STREAM, 17)).path) == contents(rig.last)
