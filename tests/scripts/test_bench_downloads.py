@@ -41,6 +41,11 @@ def test_engine_pause(tiny_model, file):
     assert found["changed_percent"] > 0
 
 
+def test_end_to_end_beside_sparse_disk(file):
+    found = script("bench_end_to_end", "--only dense --size 1MiB --rounds 1", file)["figures"]
+    assert 0 < found["dense, patchswarm: patch, MB"] < found["dense, sparse_disk: patch, MB"]
+
+
 def test_publishing_from_every_trainer_node(file):
     if subprocess.run(["unshare", "--map-root-user", "--net", "true"], check=False).returncode:
         pytest.skip("network namespaces are not allowed here")

@@ -96,7 +96,7 @@ def figures(gib, **changes):
 
 
 FULL = {"bytes": 1024 * GIB, "patch bytes": 1.28e9, "delta bytes": 4e9, "stage": 3.0, "pause": 0.7}
-FULL |= {"host until delta": 8.5, "host until delta GIL": 0.5}
+FULL |= {"host until delta": 8.5, "host until delta GIL": 0.5, "stage GIL": 0.6, "changes": 8e8}
 
 
 def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
@@ -105,7 +105,7 @@ def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
 
     plain = stages()
     expected = {"copy": 1.61, "encode": 1.29 + 1.28, "commit": 1.134, "transfer": 1.024}
-    assert plain == pytest.approx(expected | {"decode": 0.5 + 8 / 16, "stage": 3.0, "pause": 0.7})
+    assert plain == pytest.approx(expected | {"decode": 0.5 + 8 / 16, "stage": 0.6 + 2.4 / 8, "pause": 0.7})
     assert stages(1)["encode"] == pytest.approx(0.01 + 16 * 2.56)
     assert stages(**{"downloaded early": 0.75}) == pytest.approx(plain | {"transfer": 0.256})
     assert stages(rank=0.0)["copy"] == pytest.approx(3 * 64 * GIB / 200e9)

@@ -1,25 +1,32 @@
-"""Time a step from the trainer's folder to every host's checkpoint, beside XOR + zstd deltas and a full copy."""
+"""Time a step up to vLLM's first token beside its own sparse updates, and up to the hosts' files beside XOR + zstd."""
 
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import sys
 from pathlib import Path
 from typing import Final
 
 from local_fleet import termination_as_exit
+from real_engines.install import install
+from real_engines.launch import isolate
 from rich.console import Console
 from rich.table import Table
 from targets import Target, close
 from wanlab.namespaces import missing
 
+from patchswarm.daemon.config.sizing import is_on_disk
 from patchswarm.daemon.config.units import Size
 
 from .local import MEMORY, local, streaming
 from .wan import wan
 
-PARTS: Final = ("streaming", "local", "wan")
+_LACKING: Final = "WAN_LAB_LACKS"
+
+ENGINE_PARTS: Final = ("dense", "moe")
+PARTS: Final = (*ENGINE_PARTS, "streaming", "local", "wan")
 WAN_SHARE: Final = 4
 """By how much smaller the model is in the lab, whose nine nodes share this machine's memory and 100 Mbit/s."""
 
@@ -33,7 +40,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench_end_to_end", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
     parser.add_argument("--size", default="2GiB", help="size of the model (2GiB); a quarter of it in the WAN lab")
-    parser.add_argument("--rounds", type=int, default=3, help="steps of each kind (3)")
+    parser.add_argument("--rounds", type=int, default=6, help="steps of each kind (6)")
+    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="folder on a disk, for the parts with vLLM")  # noqa: S108
     parser.add_argument("--only", choices=PARTS, help="this part alone")
     parser.add_argument("--hosts", type=int, default=2, help="hosts on local links (2)")
     parser.add_argument(
@@ -49,10 +57,16 @@ def main() -> int:
         parser.error("--size takes 1MiB or more, and --rounds, --hosts and --slowed take 1 or more")
     parts = [arguments.only] if arguments.only else list(PARTS)
     room = ROOM | {"local": ROOM["local"] + HOST_ROOM * arguments.hosts}
-    need = max(room[part] for part in parts) * size
+    need = max(room.get(part, 0) for part in parts) * size
     if shutil.disk_usage(MEMORY).free < need:
         print(f"{MEMORY} has not {need >> 20} MiB free: give a smaller --size", file=sys.stderr)
         return 2
+    if with_engine := [part for part in parts if part in ENGINE_PARTS]:
+        if not (arguments.disk.is_dir() and is_on_disk(arguments.disk)):
+            parser.error(f"--disk {arguments.disk} is not a folder on a disk")
+        os.environ.setdefault(_LACKING, missing() or "")  # in a namespace, any user looks like root
+        install("vllm")
+        isolate()
     figures: dict[str, object] = {}
     table = Table("figure", "value")
 
@@ -62,12 +76,16 @@ def main() -> int:
 
     targets: list[Target] = []
     with termination_as_exit():
+        for kind in with_engine:
+            from .engine import engine  # brings torch
+
+            targets += engine(kind, size, arguments.rounds, arguments.disk, say)
         if "streaming" in parts:
             targets += streaming(size, arguments.rounds, say)
         if "local" in parts:
             targets += local(size, arguments.hosts, arguments.rounds, say)
         if "wan" in parts:
-            lacking = missing()
+            lacking = os.environ.get(_LACKING) or missing()
             if lacking:
                 say("T1 of the WAN lab", f"skipped: the lab needs {lacking}")
             else:

@@ -71,7 +71,7 @@ class Fleet:
 
     def settle(self, version: int) -> None:
         """Wait until every slot behind has the version as well: the next step then begins at once."""
-        settle((self.head, *self.hosts), STREAM, version)
+        settle(self.hosts, STREAM, version)
 
     def check(self, directory: Path) -> None:
         """Exit unless every host holds the files of `directory`."""

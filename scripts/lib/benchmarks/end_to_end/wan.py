@@ -84,7 +84,7 @@ def _ours(lab: Lab, trainer: Model, root: Path, rounds: int, say: Say) -> list[f
             say(f"T1: version {announced.version}, seconds", took)
             if number > 1:
                 found.append(took)
-            settle(swarm.nodes.values(), STREAM, announced.version)
+            settle((node for node in swarm.nodes.values() if node is not swarm.head), STREAM, announced.version)
         truth = sha256_of_files(trainer.directory)
         wrong = [name for name in names if not swarm.holds(name, announced.version, truth)]
         if wrong:

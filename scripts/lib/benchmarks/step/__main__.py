@@ -42,7 +42,7 @@ from patchswarm.storage.files import Files
 from . import on_disk
 from .fleet import Figures, Fleet, Setup
 from .model import TENSOR_BYTES
-from .projection import Projection
+from .projection import Projection, host_stages
 from .terabyte import measurement
 
 ROWS = (
@@ -139,6 +139,8 @@ class Report:
         setup = replace(self._setup, trainers=2)
         with Fleet(setup) as fleet:
             large = self._step("sharded", fleet.steps(self._side_steps), judged=True)
+            if _is_disk(setup.disk):
+                self._line("sharded: written per step by the trainer nodes", large["written"], 0.02, " models")
             if "sharded" in self._rows:
                 self._on_read("sharded on_read", fleet, judged=True)
         if "project" in self._rows:
@@ -149,7 +151,7 @@ class Report:
             print(projection.table(), flush=True)
             stages = projection.stages(16)
             self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1)}
-            self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 10, unit=" s"))
+            self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 8, unit=" s"))
 
     def disk(self, size_bytes: int, most_steps: int) -> None:
         """Run hosts with their slots on disk."""
@@ -192,6 +194,11 @@ class Report:
                 )
         per_change_ns = 1e9 * self._full["host until delta"] / self._full["changes"]
         self._line("terabyte: host CPU per change", per_change_ns, 15, " ns")
+        if self._setup.count_gil:
+            stages = host_stages(self._full)
+            self._line("terabyte: decoding and staging, projected", stages["decode"] + stages["stage"], 2, " s")
+            interval_s = sum(stages.values()) * 0.01 / self._setup.share
+            self._line("terabyte: the shortest time between steps of 1%, projected", interval_s, 30, " s")
 
     def large(self, size_bytes: int) -> None:
         """Run a model that need not fit in memory."""

@@ -62,7 +62,8 @@ class Fleet:
         self._ranks: RankPool | None = None
         self._version = 0
         with contextlib.ExitStack() as stack:
-            homes = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-")))
+            disk = setup.disk if setup.disk.is_dir() else None
+            homes = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=disk)))
             self._memory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder)))
             self._reader = stack.enter_context(ThreadPoolExecutor(1))
             self._fleet = stack.enter_context(LocalFleet(homes))
@@ -101,6 +102,7 @@ class Fleet:
             self._step()
         self._settle(0.5)
         began = {name: each.read() for name, each in self._meters().items()}
+        written_bytes = self._written_bytes()
         steps: defaultdict[str, list[float]] = defaultdict(list)
         for _ in range(count):
             for name, value in self._step().items():
@@ -113,7 +115,9 @@ class Fleet:
         for name, each in self._meters().items():
             figures |= spent(name, began[name], each.read(), count)
             figures[f"{name} heap MiB"] = each.heap_bytes() / 2**20
-            figures[f"{name} copies"] = footprint.allocated_bytes(self._memory / name) / self.model.size_bytes
+            folders = self._memory / name, self._fleet.nodes[name].home / "slots/.shares" / STREAM
+            figures[f"{name} copies"] = sum(map(footprint.allocated_bytes, folders)) / self.model.size_bytes
+        figures["written"] = (self._written_bytes() - written_bytes) / count / self.model.size_bytes
         return figures | {"bytes": self.model.size_bytes}
 
     def catch_up(self, missed: int) -> Figures:
@@ -133,7 +137,9 @@ class Fleet:
         return used | {"bytes": self.model.size_bytes, "read": statistics.fmean(self.model.read_s() for _ in range(5))}
 
     def _add(self, name: str) -> Node:
-        storage = {"slots": self._setup.slots, "slot_dir": str(self._memory / name)}
+        storage: dict[str, object] = {"slots": self._setup.slots}
+        if name == "host" or self._setup.trainers == 1:  # shares choose their own place
+            storage["slot_dir"] = str(self._memory / name)
         node = enrol(self._fleet, name, self._setup, storage)
         meter.start(node, count_gil=self._setup.count_gil)
         return node
@@ -141,11 +147,15 @@ class Fleet:
     def _meters(self) -> dict[str, Meter]:
         return {name: Meter.of(node) for name, node in self._fleet.nodes.items()}
 
+    def _written_bytes(self) -> int:
+        return sum(each.written_bytes() for name, each in self._meters().items() if name != "host")
+
     def _settle(self, quiet_s: float) -> None:
         meter.wait_until_idle(list(self._meters().values()), quiet_s)
 
     def _step(self) -> Figures:
         self.model.step()
+        footprint.write_back(self._fleet.root)  # so that no two steps share a write
         self._settle(0.15)
         host = Meter.of(self.host)
         before, began = host.read(), time.time()

@@ -1,6 +1,6 @@
 """Project the time from the optimizer step until an engine serves the new version of a 1 TB model.
 
-The host and the engine's rank were measured at that size, so only the division of the host's time among its threads is
+The host and the engine's rank were measured at that size, so only the division of their time among their threads is
 projected. The trainer's side is scaled from a sharded stream at two sizes: each time is split into a fixed part and a
 part that grows with the model, and time under the GIL may also grow with the number of chunks. A stage takes its time
 under the GIL plus its other CPU time spread over its threads, or as long as its memory traffic takes, if longer.
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import combinations
 
+from patchswarm.daemon.client.delta import MAX_READER_THREADS
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.publish.chunk_sizing import few_chunks, plan_sizes
 from patchswarm.daemon.sharded.part import THREADS_PER_RANK, job_bytes_for
@@ -28,7 +29,10 @@ _COPY_PASSES = 3
 _ENCODE_PASSES = 2
 """The daemon reads the buffer and its share."""
 _DELTA_PASSES = 3
-"""The host writes the steps to a buffer, and copies them into the delta's file."""
+"""The host's write of the steps also reads their cache lines, and it renumbers the indices."""
+_STAGE_PASSES = 2
+"""Each rank checks the whole delta, and then picks its own changes."""
+_RANK_THREADS = min(MAX_READER_THREADS, CORES // RANKS_PER_NODE)
 _ELEMENTS_PER_LINE = 32
 
 Figures = Mapping[str, float]
@@ -53,24 +57,14 @@ class Projection:
         copy = max(rank_s, _COPY_PASSES * node_bytes / MEMORY_BYTES_PER_S)
         encode = max(
             self._amdahl("trainer1", like_node, chunks / nodes * self.trainers, _ENCODING_THREADS),
-            (_ENCODE_PASSES * node_bytes + self._lines_bytes(node_bytes)) / MEMORY_BYTES_PER_S,
+            (_ENCODE_PASSES * node_bytes + _lines_bytes(node_bytes, self.large["changed"])) / MEMORY_BYTES_PER_S,
         )
         commit = self.large["commit wall"] - self.large["join"] + self._scaled("join", size_bytes)
 
         link_s = full["patch bytes"] / LINK_BYTES_PER_S
         transfer = link_s - min(self.large["downloaded early"] * link_s, copy + encode)
 
-        serial_s, threads = full["host until delta GIL"], Limits().threads_of(CORES, is_head=False)
-        decode = serial_s + (full["host until delta"] - serial_s) / threads
-        return {
-            "copy": copy,
-            "encode": encode,
-            "commit": commit,
-            "transfer": transfer,
-            "decode": max(decode, _DELTA_PASSES * full["delta bytes"] / MEMORY_BYTES_PER_S),
-            "stage": full["stage"],
-            "pause": full["pause"],
-        }
+        return {"copy": copy, "encode": encode, "commit": commit, "transfer": transfer} | host_stages(full)
 
     def chunks(self, size_bytes: float, nodes: int) -> float:
         """Return the number of chunks that the daemons would make on fast links."""
@@ -83,7 +77,8 @@ class Projection:
         """Return the assumptions and a Markdown table."""
         machine = (
             f"Projection, not a measurement: {CORES} such cores and {MEMORY_BYTES_PER_S / 1e9:.0f} GB/s of memory "
-            f"bandwidth per node, {RANKS_PER_NODE} ranks per node, {LINK_BYTES_PER_S * 8 / 1e9:.0f} Gbit/s."
+            f"bandwidth per node, {RANKS_PER_NODE} ranks per node that stage on {_RANK_THREADS} threads each, "
+            f"{LINK_BYTES_PER_S * 8 / 1e9:.0f} Gbit/s."
         )
         overlap = (
             f"Stages add up, except for the {self.large['downloaded early']:.0%} of its download that the host was "
@@ -134,6 +129,22 @@ class Projection:
         growing = counts[::2] if large < small else counts
         return max(times or [large * wanted / measured for _, measured, wanted in growing])
 
-    def _lines_bytes(self, size_bytes: float) -> float:
-        """Return the size of the cache lines that a step changes."""
-        return size_bytes * (1 - (1 - self.large["changed"]) ** _ELEMENTS_PER_LINE)
+
+def host_stages(full: Figures) -> dict[str, float]:
+    """Return the seconds that the host and its ranks add, given the figures of the row `terabyte`."""
+
+    def seconds(name: str, threads: int, traffic_bytes: float) -> float:
+        serial_s = full[f"{name} GIL"]
+        return max(serial_s + (full[name] - serial_s) / threads, traffic_bytes / MEMORY_BYTES_PER_S)
+
+    delta_bytes, lines_bytes = full["delta bytes"], _lines_bytes(full["bytes"], 2 * full["changes"] / full["bytes"])
+    return {
+        "decode": seconds("host until delta", Limits().threads_of(CORES, is_head=False), _DELTA_PASSES * delta_bytes),
+        "stage": seconds("stage", _RANK_THREADS, RANKS_PER_NODE * _STAGE_PASSES * delta_bytes + lines_bytes),
+        "pause": full["pause"],  # its writes have several threads only in host memory
+    }
+
+
+def _lines_bytes(size_bytes: float, changed: float) -> float:
+    """Return the size of the cache lines that a step changes."""
+    return size_bytes * (1 - (1 - changed) ** _ELEMENTS_PER_LINE)

@@ -69,6 +69,9 @@ class SyntheticHead(node.Node):
         async with await asyncio.start_unix_server(self._serve, self._chunks.with_name(SOCKET), limit=1 << 24):
             await super().run(*arguments, **named)
 
+    def _resume_role(self, stream: str) -> None:
+        """Stay a seeder. A head without a slot would otherwise copy the model from its host."""
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             recipe = msgspec.json.decode(await reader.readline(), type=Recipe)

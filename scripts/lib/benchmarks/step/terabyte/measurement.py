@@ -7,6 +7,7 @@ import shutil
 import socket
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -134,11 +135,12 @@ def _follow(host: Node, seeder: _Head, end: Made, changes: synthetic.Changes) ->
     with meter.sampling(clocks.heap_bytes) as heap, meter.sampling(clocks.resident_bytes) as resident:
         before, began, began_cpu_s = clocks.read(), time.monotonic(), time.thread_time()
         system_s = clocks.system_s()
-        seeder.announce()
+        announcing = threading.Timer(_QUIET_S, seeder.announce)  # the reader waits first, as a gateway does
+        announcing.start()
         delta = host.client.delta(*versions, wait_s=TIMEOUT_S, relative=True)
         figures = spent("host until delta", before, clocks.read())
         figures["host system"] = clocks.system_s() - system_s
-        figures |= {"wall": time.monotonic() - began, "reader": time.thread_time() - began_cpu_s}
+        figures |= {"wall": time.monotonic() - began - _QUIET_S, "reader": time.thread_time() - began_cpu_s}
         reach(host, end.version)
         meter.wait_until_idle([clocks], _QUIET_S)
         figures |= spent("host", before, clocks.read())
