@@ -44,6 +44,7 @@ class BuildSchedule:
         self._single_slot = single_slot
         self._next_build_s = 0.0  # monotonic: when the next version may be built
         self._disk_pause_until_s = 0.0
+        self._was_read = False  # since the last commit
         self._retry: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
         self._freed = asyncio.Event()
@@ -86,8 +87,10 @@ class BuildSchedule:
         """Begin the pause that follows the commit of a version of this size."""
         now_s = time.monotonic()
         self._next_build_s = now_s + max(self._min_interval_s or 0.0, READ_WINDOW_S if self._single_slot else 0.0)
-        if self._min_interval_s is None:
+        # A version can be leased before its commit is reported here, so an earlier reader counts too.
+        if self._min_interval_s is None and not self._was_read:
             self._disk_pause_until_s = now_s + size_bytes / DISK_BYTES_PER_S
+        self._was_read = False
 
     def pause_left_s(self) -> float:
         """Return the time until the next version may be built, which is not positive if it may be now."""
@@ -99,6 +102,7 @@ class BuildSchedule:
 
     def in_use(self) -> None:
         """Note that a reader wants this stream, so that the next version is not delayed to spare the disk."""
+        self._was_read = True
         if self._disk_pause_until_s:
             self._disk_pause_until_s = 0.0
             self.wake()

@@ -347,6 +347,32 @@ async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream
     await travels(head, member, root, 2)
 
 
+async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that_version(
+    head, member, root, monkeypatch
+):
+    monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
+    of, go_on = member.node.replica(STREAM), threading.Event()
+    of.schedule._min_interval_s = None
+    rebuild = of.builder.rebuild
+
+    def held_after_the_rename(*arguments):
+        slot = rebuild(*arguments)
+        go_on.wait()
+        return slot
+
+    monkeypatch.setattr(of.builder, "rebuild", held_after_the_rename)
+    try:
+        await published(head, root, 0)
+        await until(of.current)
+        lease = await member.node.service.lease(STREAM, 1, 60)
+        await member.node.service.release(STREAM, lease.lease)
+    finally:
+        go_on.set()
+    slot = await travels(head, member, root, 1)
+    await until(lambda: of.versions.committed_at(slot))
+    assert of.schedule.pause_left_s() > 600  # nobody has read the second version
+
+
 async def test_a_reader_that_disconnects_while_its_lease_is_released_holds_nothing(head, root):
     await published(head, root, 0)
     service, go_on, done = head.node.service, threading.Event(), asyncio.Event()
