@@ -351,12 +351,10 @@ class Node:
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
         )
-        made.steps.grows_with_model = not storage.limits_memory
+        made.steps.memory_bytes, made.steps.grows_with_model = storage.memory_limit, not storage.limits_memory
         made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         self.replicas[stream] = made
-        for each in self.replicas.values():
-            each.steps.memory_bytes = storage.memory_limit // len(self.replicas)
         upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)
         self.upkeeps[stream] = upkeep
         made.start()

@@ -193,7 +193,7 @@ class Snapshots:
 
     def problem(self, retained_versions: int) -> str | None:
         """Say if a lost base may put one of the last `retained_versions` versions beyond the reach of a rollback."""
-        current, newest = self._replica.current(), max(self._bases.stranded(self._lost_bases).values(), default=None)
+        current, newest = self._replica.newest(), max(self._bases.stranded(self._lost_bases).values(), default=None)
         if current is None or newest is None or newest <= current.version - retained_versions:
             return None
         return f"a rollback may not reach versions up to {newest}, because {min(self._lost_bases.values())}"

@@ -38,7 +38,12 @@ class DecodeAhead:
 
     def follow(self, manifest: bytes) -> None:
         """Decode the step after this version."""
-        self._source, self._idle_at_s = manifest, asyncio.get_running_loop().time() + IDLE_S
+        self._source = manifest
+        self.note_reader()
+
+    def note_reader(self) -> None:
+        """Keep the memory for deltas for IDLE_S from now, and no longer."""
+        self._idle_at_s = asyncio.get_running_loop().time() + IDLE_S
         self.wake()
 
     def step_after(self, manifest: bytes) -> PatchState | None:
@@ -49,7 +54,14 @@ class DecodeAhead:
         return max(steps, key=lambda each: each.version, default=None)
 
     async def run(self) -> None:
-        """Decode until cancelled."""
+        """Decode until cancelled, and then free the memory."""
+        try:
+            await self._decode()
+        finally:
+            if self._idle_at_s is not None:
+                await finish(self._threads.do(self._steps.release))
+
+    async def _decode(self) -> None:
         while True:
             try:
                 async with asyncio.timeout_at(self._idle_at_s):

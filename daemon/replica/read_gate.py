@@ -1,7 +1,8 @@
 """Make readers wait until a stream's version can be read, and hash it for them if the slots hash on read.
 
 Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for a version that cannot
-be read has a time limit. Hashing and a rebuild on demand have none: they also wait for the build that is running.
+be read has a time limit. Hashing, a rebuild on demand and a wait for the head's publish have none: they end with the
+build that is running.
 
 Locking: every method runs on the event loop, in the reader's task. Hashing holds the build lock, so the caller must
 hold neither that lock nor one that a build takes. The other waits hold no lock.
@@ -78,23 +79,37 @@ class ReadGate:
         self._schedule.in_use()
         if latest and self._slots.count == 1 and self._schedule.is_due():
             await wait_briefly(self._versions.changes())
-        deadline_s = time.monotonic() + LEASE_WAIT_S
-        if self._slots.prefers_one and (overwritten := self._slots.overwritten()):  # a publish reads the whole model
-            deadline_s += overwritten.layout.size / VERIFY_BYTES_PER_S
+        deadline_s, has_waited = time.monotonic() + LEASE_WAIT_S, False
         while True:
             changed = self._versions.changes()
             was_unavailable = self._is_unavailable() or self._deltas.is_staged(version)
             try:
                 lease = await self._take_hashed(take, version)
             except SlotGoneError:
-                if self._slots.prefers_one and self._slots.count > 1 and self._slots.is_updating_in_place:
-                    self._slots.expect_readers()
+                if self.is_overwriting and not has_waited:
+                    await self.overwrite_ended()
+                    deadline_s, has_waited = time.monotonic() + LEASE_WAIT_S, True
+                    continue
                 if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
                     raise
                 await wait_briefly(changed)
             else:
                 self._failures.report_lease_problem(self._slots.leases.problem)
                 return lease
+
+    @property
+    def is_overwriting(self) -> bool:
+        """Whether a publish is writing to the head's one copy. One whose rollback has failed is not."""
+        return self._slots.prefers_one and self._building_lock.locked() and self._slots.is_updating_in_place
+
+    async def overwrite_ended(self) -> None:
+        """Wait for such a publish, which its source may slow down at will, and keep the next ones out of the way."""
+        if self.is_overwriting and self._slots.count > 1:
+            self._slots.expect_readers()
+        changed = self._versions.changes()
+        while self.is_overwriting:
+            await wait_briefly(changed)
+            changed = self._versions.changes()
 
     async def verified(self) -> None:
         """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.

@@ -46,6 +46,7 @@ from ..client.errors import LoadInFullError, LocalError, UnavailableError, Unkno
 from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
+from ..replica.building.relative_steps import RelativeSteps
 from ..replica.catch_up import PATIENCE_S
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
@@ -129,6 +130,7 @@ class DeltaCache:
         self._kept: dict[tuple[str, bool], _Kept] = {}  # by stream, and whether it is relative
         self._turns: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._awaited: dict[str, bytes] = {}  # by stream, the publish ID of the step that is arriving
+        self._decoders: dict[str, RelativeSteps] = {}  # by stream, those that have readers
         self._copied: set[str] = set()  # the streams whose last reader needed a safetensors file
 
     async def wait(
@@ -223,7 +225,9 @@ class DeltaCache:
     def _newest(self, replica: Replica, *, staged: bool = True) -> int | None:
         """Return the newest version that is committed, with or without files, or else `staged`."""
         changes = replica.deltas.staged if staged else None
-        newest = replica.versions.newest() if staged else replica.newest()  # a delta may need its version's slot
+        newest = replica.newest()
+        if staged and isinstance(newest, Slot) and replica.gate.is_overwriting and needs_slot(newest.layout):
+            newest = None  # the logs alone do not give its absolute delta
         found = [newest, changes.logs[-1].target if changes else None]
         return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
 
@@ -241,6 +245,10 @@ class DeltaCache:
             return await self._relative(replica, start, end, after_doubts, mapped=mapped)
         try:
             async with replica.gate.in_slot(end, "a reader asked for an absolute delta") as rebuilt:
+                if end is None and replica.slots.prefers_one:
+                    with contextlib.suppress(UnknownVersionError):
+                        return await self._file(replica, start, rebuilt, after_doubts)
+                    await replica.gate.overwrite_ended()  # no version is current during a publish
                 return await self._file(replica, start, rebuilt, after_doubts)
         except SlotGoneError as error:
             if not replica.on_demand:
@@ -258,6 +266,7 @@ class DeltaCache:
         """
         if (newest := replica.newest()) is None:
             return
+        self._share_memory(replica)
         replica.ahead.follow(newest.manifest)
         replica.ahead.on_step = partial(self._make_room, replica.stream, newest.manifest)
         patch = replica.ahead.step_after(newest.manifest)
@@ -271,6 +280,23 @@ class DeltaCache:
                     replica, start, of.version, after_doubts, mapped=replica.stream not in self._copied
                 )
 
+    def _share_memory(self, replica: Replica) -> None:
+        """Give a stream its part of the memory for relative deltas, until its readers have gone."""
+        replica.ahead.on_idle = partial(self._readers_gone, replica.stream)
+        replica.ahead.note_reader()
+        self._decoders[replica.stream] = replica.steps
+        self._divide_memory()
+
+    def _readers_gone(self, stream: str) -> None:
+        if not self._turns[stream, True].locked():
+            self._drop((stream, True))
+            self._decoders.pop(stream, None)
+            self._divide_memory()
+
+    def _divide_memory(self) -> None:
+        for steps in self._decoders.values():
+            steps.streams = len(self._decoders)
+
     def _make_room(self, stream: str, applied: bytes, patch: PatchState) -> None:
         """Drop the delta that a reader has applied, so that the next step can have its memory."""
         if patch.source == applied and self._awaited.get(stream) != patch.attempt:
@@ -282,7 +308,7 @@ class DeltaCache:
         self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, mapped: bool = True
     ) -> _Made:
         key, steps = (replica.stream, True), replica.steps
-        replica.ahead.on_idle = partial(self._drop_if_idle, key)
+        self._share_memory(replica)
         async with self._turns[key]:
             findings = _findings(replica)
             begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
@@ -317,6 +343,8 @@ class DeltaCache:
                 raise LoadInFullError(problem) from None
             except (ChunkMissingError, ChunkCorruptError, ProtocolError) as error:
                 raise LoadInFullError(f"the patches to version {last.version} cannot be read ({error})") from None
+            finally:
+                replica.ahead.note_reader()  # a delta that is refused or cancelled has taken memory too
 
     def _chain(self, replica: Replica, start: int, end: int | None) -> tuple[Transition, _End]:
         """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred.
@@ -436,6 +464,12 @@ class DeltaCache:
         self._copied.discard(stream)
         self._drop((stream, False))
         self._drop((stream, True))
+
+    def remove(self, stream: str) -> None:
+        """Forget a stream whose replica has stopped."""
+        self.forget(stream)
+        self._decoders.pop(stream, None)
+        self._divide_memory()
 
     def _drop_if_idle(self, key: tuple[str, bool]) -> None:
         if not self._turns[key].locked():

@@ -61,6 +61,7 @@ from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
 from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
+from ..replica.schedule import BUSY_RETRY_S
 from ..replica.upkeep.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish
 from ..telemetry.alerts import Alerts
@@ -137,7 +138,7 @@ class NodeService:
 
     def stream_removed(self, stream: str) -> None:
         """Drop what is cached for a stream."""
-        self._deltas.forget(stream)
+        self._deltas.remove(stream)
         self._watch.track(self._replicas)
 
     # -- streams --------------------------------------------------------------------------------------------
@@ -239,13 +240,16 @@ class NodeService:
             replica = self._replica(stream)
             changed = replica.versions.changes()
             current = replica.newest()
+            left_s = deadline - time.monotonic()
             if current is not None and _reached(current, at_least, epoch):
-                return version_info(replica, current)
-            try:
-                async with asyncio.timeout(max(deadline - time.monotonic(), 0)):
-                    await changed.wait()
-            except TimeoutError:
+                if left_s <= 0 or not replica.gate.is_overwriting:  # the caller could not lease that version
+                    return version_info(replica, current)
+                left_s = min(left_s, BUSY_RETRY_S)  # an aborted publish sets no event
+            elif left_s <= 0:
                 return None
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    await changed.wait()
 
     # -- publishing and reading -----------------------------------------------------------------------------
 

@@ -36,7 +36,7 @@ def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
         manifest=slot.manifest.hex(),
         size_bytes=slot.layout.size if isinstance(slot, Slot) else slot.size_bytes,
         proven=slot.proven,
-        path=str(slot.path) if isinstance(slot, Slot) else None,
+        path=str(slot.served_path) if isinstance(slot, Slot) else None,
         committed_at=replica.versions.committed_at(slot),
         on_demand=isinstance(slot, PendingVersion),
     )

@@ -35,6 +35,7 @@ class _Memory:
             with tempfile.TemporaryFile(dir=folder) as file:
                 self.descriptor = os.dup(file.fileno())
         weakref.finalize(self, os.close, self.descriptor)
+        os.fchmod(self.descriptor, 0o600)  # or another user could reopen a read-only descriptor for writing
         self.data = map_array(self.descriptor, max(most_bytes, _ALIGN), writable=True)
         self.folder = folder
         self.size_bytes = 0

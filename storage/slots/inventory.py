@@ -53,6 +53,11 @@ class Slot:
         """(epoch, version): the order of versions."""
         return self.epoch, self.version
 
+    @property
+    def served_path(self) -> Path:
+        """Where readers find this version. Nothing is there while an update in place mixes it with the next one."""
+        return self.path.with_name(f"v{self.version}")
+
 
 def shown(found: Directory) -> Slot:
     """Return the immutable description of a directory."""

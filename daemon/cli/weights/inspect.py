@@ -122,6 +122,8 @@ def inspect(
 @contextlib.contextmanager
 def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | None) -> Iterator[list[Pair]]:
     """The versions to compare, under leases until the end. Raises UnknownVersionError for one that is not held here."""
+    from ...client.errors import UnknownVersionError
+
     known = client.versions(stream)
     held = [version.version for version in known if version.path or version.on_demand]
     steps = [(_before(known, number) if start is None else start, number) for number in sorted(numbers or held[:1])]
@@ -138,11 +140,16 @@ def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | No
             remedy="copy each with 'patchswarm pull --version N', and compare with --dirs",
         )
     with contextlib.ExitStack() as leases:
-        paths = {number: leases.enter_context(client.lease(stream, number)).path for number in wanted}
-        for old in sorted(gone):
-            paths[old] = Path(leases.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")), f"v{old}")
-            click.echo(f"rebuilding version {old} in {paths[old]}", err=True)
-            client.pull(stream, paths[old], old)
+        paths = {}
+        for number in wanted:
+            try:
+                paths[number] = leases.enter_context(client.lease(stream, number)).path
+            except UnknownVersionError:  # a newer version has taken its slot since
+                gone.add(number)
+        for number in sorted(gone):
+            paths[number] = Path(leases.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")), f"v{number}")
+            click.echo(f"rebuilding version {number} in {paths[number]}", err=True)
+            client.pull(stream, paths[number], number)
         yield [Pair(f"{stream} {old}", f"{stream} {new}", paths[old], paths[new]) for old, new in steps]
 
 

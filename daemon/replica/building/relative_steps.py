@@ -72,9 +72,11 @@ class RelativeSteps:
         self._begun: _Decoding | None = None
         self._refused = self._taken = self._sound = b""  # publish IDs: it failed, went to a delta, was decoded whole
         self.memory_bytes = 0
-        """The memory for two deltas."""
+        """The memory for two deltas of each of the `streams` that have readers."""
+        self.streams = 1
         self.grows_with_model = False
         """Whether a large model may exceed `memory_bytes`."""
+        self._copy_bytes = 0  # of the last delta's file in MEMORY, which takes from the next delta's room
         self._step_bytes = 0  # of the last patch, as a guess for the next
         self._growth = 0.0  # its buffer's size over its own
         self._layouts: deque[Layout] = deque(maxlen=2)
@@ -186,6 +188,7 @@ class RelativeSteps:
         NoSpaceError, and what reading a patch raises.
         """
         with self._lock, storing(folder):
+            self._copy_bytes = 0
             self._step_bytes = size_of(route[-1]) if route else self._step_bytes
             is_begun = self._begun is not None and [each.attempt for each in route] == [self._begun.attempt]
             delta, patch_bytes = None, sum(map(size_of, route))
@@ -211,16 +214,17 @@ class RelativeSteps:
     ) -> IO[bytes]:
         """Return a delta as an unlinked safetensors file, for a reader that cannot map it. Raises as `make` does."""
         with suppress(StorageError, OSError):  # a container's MEMORY may be very small
-            if delta.size_bytes < min(self.memory_bytes // 2, shutil.disk_usage(MEMORY).free // 4):
+            if delta.size_bytes < min(self.memory_bytes // self.streams, shutil.disk_usage(MEMORY).free) // 4:
+                self._copy_bytes = delta.size_bytes
                 return delta.write(MEMORY, words, check)
         return delta.write(folder, words, check)
 
     def _most_bytes(self, layout: Layout) -> int:
-        return max(self.memory_bytes // 2, self.grows_with_model * layout.size // _MODEL_SHARE)
+        return max(self.memory_bytes // (2 * self.streams), self.grows_with_model * layout.size // _MODEL_SHARE)
 
     def _room_bytes(self, layout: Layout) -> int:
         free_bytes = (self._memory.reusable_bytes() + (free_memory_bytes() or 0)) // _FREE_MEMORY_SHARE
-        return min(self._most_bytes(layout), free_bytes)
+        return min(self._most_bytes(layout) - self._copy_bytes, free_bytes)
 
     def _fits(self, layout: Layout, patch_bytes: int) -> bool:
         return max(self._growth, DECODED_PER_PATCH_BYTE) * patch_bytes < self._room_bytes(layout)

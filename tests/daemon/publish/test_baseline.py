@@ -5,7 +5,7 @@ import contextlib
 import shutil
 import threading
 import time
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import numpy as np
 import pytest
@@ -14,10 +14,13 @@ from daemon.single import Single, member_of, until
 from msgspec.structs import replace
 from support.checkpoints import model, stepped, write
 
+from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import bases, version_encoder
-from patchswarm.daemon.replica import schedule
+from patchswarm.daemon.replica import read_gate, schedule
 from patchswarm.daemon.replica.bootstrap import Bootstrap
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
@@ -240,7 +243,9 @@ async def test_a_reader_neither_blocks_a_publish_nor_sees_it(rig, monkeypatch):
         await until(lambda: rig.copies() == (1, 0))
 
 
-async def test_a_reader_that_had_to_wait_for_a_publish_does_not_wait_for_the_next(rig, monkeypatch):
+@contextlib.asynccontextmanager
+async def publishing(rig):
+    """Hold the next publish in its encoder for as long as the context lasts."""
     began, go = threading.Event(), threading.Event()
 
     class Slow(version_encoder.PatchEncoder):
@@ -249,22 +254,77 @@ async def test_a_reader_that_had_to_wait_for_a_publish_does_not_wait_for_the_nex
             go.wait(60)
             return super().run()
 
+    with patch.object(version_encoder, "PatchEncoder", Slow):
+        step = asyncio.create_task(rig.step())
+        try:
+            await until(began.is_set)
+            yield
+        finally:
+            go.set()
+            await step
+
+
+async def test_a_reader_that_had_to_wait_for_a_publish_does_not_wait_for_the_next(rig, monkeypatch):
     async with rig.running() as head:
         await rig.step()
-        monkeypatch.setattr(version_encoder, "PatchEncoder", Slow)
         for waits in True, False:
-            began.clear()
-            go.clear()
-            publishing = asyncio.create_task(rig.step())
-            await until(began.is_set)
-            assert (await head.node.service.wait(STREAM, 1, 0)).version == rig.count - 1
-            assert calls.may_write_files(head.node.service.status(STREAM))
-            leasing = asyncio.create_task(head.node.service.lease(STREAM, None, 60))
-            await until(lambda: not rig.slots.keeps_one) if waits else await leasing
-            go.set()
-            await publishing
+            async with publishing(rig):
+                monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.0)  # the publish takes longer than that
+                assert (await head.node.service.wait(STREAM, 1, 0)).version == rig.count - 1
+                assert calls.may_write_files(head.node.service.status(STREAM))
+                leasing = asyncio.create_task(head.node.service.lease(STREAM, None, 60))
+                await until(lambda: not rig.slots.keeps_one) if waits else await leasing
             assert (await leasing).version == 2
             await head.node.service.release(STREAM, leasing.result().lease)
+
+
+async def test_no_answer_leads_a_reader_to_the_files_that_a_publish_overwrites(rig):
+    async with rig.running() as head:
+        service = head.node.service
+        await rig.step()
+        async with publishing(rig):
+            listed, current = (await service.versions(STREAM))[0], service.status(STREAM).current
+            assert (listed.version, listed.path, current.path) == (1, *[str(rig.slots.directory / "v1")] * 2)
+            assert not (rig.slots.directory / "v1").exists()
+            waiting = asyncio.create_task(service.wait(STREAM, 1, 60))
+            await asyncio.sleep(0)
+        assert (await service.lease(STREAM, (await waiting).version, 60)).version == 2
+
+
+async def test_absolute_deltas_are_served_during_a_publish(rig):
+    async with rig.running() as head, AsyncClient(head.config.local.socket) as client:
+        for _ in range(3):
+            await rig.step()
+        async with publishing(rig):
+            assert (await client.delta(STREAM, 2, 3, wait_s=0.01)).version == 3
+            latest = asyncio.create_task(client.delta(STREAM, 2))
+            await until(lambda: not rig.slots.keeps_one or latest.done())
+        assert ((await latest).start, latest.result().version) == (2, 4)
+
+
+async def test_inspect_rebuilds_a_version_that_a_publish_has_overwritten(rig):
+    def compared(socket):
+        with _leased(Client(socket), STREAM, (), None) as (pair,):
+            return contents(pair.old_directory), contents(pair.new_directory)
+
+    async with rig.running() as head:
+        for _ in range(2):
+            await rig.step()
+        async with publishing(rig):
+            inspecting = asyncio.create_task(asyncio.to_thread(compared, head.config.local.socket))
+            await until(lambda: not rig.slots.keeps_one or inspecting.done())
+        assert await inspecting == (contents(rig.root / "c1"), contents(rig.root / "c2"))
+
+
+async def test_the_warning_of_a_lost_base_stays_during_a_publish(rig, monkeypatch):
+    async with rig.running() as head:
+        await rig.step()
+        anchors = head.node._anchors[STREAM]
+        async with publishing(rig):
+            with monkeypatch.context() as patched:
+                patched.setattr(anchors, "_lost_bases", {b"base": "its base was deleted"})
+                patched.setattr(anchors._bases, "stranded", lambda _: {b"base": 1})
+                assert anchors.problem(16) == "a rollback may not reach versions up to 1, because its base was deleted"
 
 
 async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_frees_it(rig):
@@ -298,8 +358,8 @@ async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use
             assert not rig.patches(Route.SKIP)
             return
         await until(lambda: rig.patches(Route.SKIP))
-        (patch,) = rig.patches(Route.SKIP)
-        assert (patch.source, patch.version, rig.copies()) == (first.manifest, 17, (1, 0))
-        assert size_of(patch) < sum(map(size_of, rig.patches(Route.STEP)))
+        (skip,) = rig.patches(Route.SKIP)
+        assert (skip.source, skip.version, rig.copies()) == (first.manifest, 17, (1, 0))
+        assert size_of(skip) < sum(map(size_of, rig.patches(Route.STEP)))
         async with Single(member.home, member.config).running() as back:
             assert contents((await back.committed(STREAM, 17)).path) == contents(rig.last)

@@ -23,6 +23,7 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.storage.errors import LoadInFullError as StorageLoadInFullError
 
 from ..single import head_of, member_of, short_path, until
 
@@ -299,15 +300,73 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
         fleet.check(last, 1, 2)
 
 
+def delta_memories():
+    """The inodes of the memory for deltas that this process has mapped."""
+    return set(map(int, re.findall(r" (\d+) +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text())))
+
+
+async def test_only_the_daemons_user_can_reopen_a_deltas_memory():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        async with fleet.member.node.service.open_delta(STREAM, 1, 2, relative=True, mapped=True) as opened:
+            assert os.fstat(opened.descriptor).st_ino in delta_memories()
+            assert os.fstat(opened.descriptor).st_mode & 0o777 == 0o600
+
+
 async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch):
     async with fleet_of() as fleet:
         await fleet.step()
         inode = (await mapped(fleet, 1))[1]
-
-        def is_held():
-            return bool(re.search(rf" {inode} +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text()))
-
-        assert is_held()
+        assert inode in delta_memories()
         monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 0.01)
         await fleet.client.next_delta(STREAM, 1, 5, relative=True)
-        await until(lambda: not is_held())
+        await until(lambda: inode not in delta_memories())
+
+
+async def test_the_memory_is_freed_when_its_stream_stops():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        inode, replica = (await mapped(fleet, 1))[1], fleet.replica
+        assert inode in delta_memories()
+        await fleet.member.node.stop_replica(replica.stream)
+        await until(lambda: inode not in delta_memories())
+
+
+async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 0.01)
+    async with fleet_of() as fleet:
+        await fleet.step()
+        before, seen = delta_memories(), set()
+
+        def refuse(_size_bytes):
+            seen.update(delta_memories() - before)
+            raise StorageLoadInFullError("too large")
+
+        monkeypatch.setattr(fleet.replica.rebuilds.delta_limit, "check", refuse)
+        with pytest.raises(LoadInFullError, match="too large"):
+            await fleet.client.delta(STREAM, 1, 2, relative=True)
+        assert seen
+        await until(lambda: seen.isdisjoint(delta_memories()))
+
+
+async def test_only_streams_with_readers_share_the_memory():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        for number in 1, 2:
+            await fleet.head.publish("other", fleet.root / f"c{number}")
+        await fleet.client.wait("other", 2, 60)
+        await mapped(fleet, 1)
+        assert fleet.replica.steps.streams == 1
+        await fleet.client.delta("other", 1, 2, relative=True)
+        assert [each.steps.streams for each in fleet.member.node.replicas.values()] == [2, 2]
+        await fleet.member.node.stop_replica("other")
+        assert fleet.replica.steps.streams == 1
+
+
+async def test_a_copy_for_an_earlier_plugin_counts_towards_the_memory_limit():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        steps, layout = fleet.replica.steps, fleet.replica.slots.slots()[0].layout
+        steps.memory_bytes, steps.grows_with_model = 1 << 20, False
+        copy = await fleet.client.delta(STREAM, 1, 2, relative=True)
+        assert steps._room_bytes(layout) == (1 << 19) - copy.size_bytes
