@@ -13,6 +13,7 @@ from daemon.nodes import make_head
 from daemon.single import Single, member_of, until
 from msgspec.structs import replace
 from support.checkpoints import model, stepped, write
+from support.ram import use_as_ram
 
 from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
@@ -76,11 +77,8 @@ class Rig:
 
 @pytest.fixture
 def rig(root, monkeypatch):
-    (rig := Rig(root)).ram.mkdir()
-    monkeypatch.setattr(ram_folder, "MEMORY", rig.ram)
-    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
-    monkeypatch.setattr(ram_folder, "free_memory_bytes", lambda: rig.free_bytes)
-    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    rig = Rig(root)
+    use_as_ram(rig.ram, monkeypatch, lambda: rig.free_bytes)
     return rig
 
 

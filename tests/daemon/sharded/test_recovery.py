@@ -12,6 +12,7 @@ from daemon.nodes import Head, free_port, make_member
 from daemon.single import Single, head_of, short_path, until
 from msgspec.structs import replace
 from rank_pool import RankPool
+from support.ram import use_as_ram
 
 from patchswarm import apply_delta
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -21,6 +22,7 @@ from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.pki.rotation import rotate
 from patchswarm.daemon.replica.patch_supply import PatchSupply
+from patchswarm.daemon.serve.train import free_memory
 from patchswarm.daemon.service.tensors import sharded_session
 from patchswarm.daemon.sharded import recovery, step_copies
 from patchswarm.daemon.sharded.part import Part
@@ -57,7 +59,7 @@ class Run(contextlib.AsyncExitStack):
         (root / "side/config.json").write_text("{}")
 
     async def start(self):
-        self.nodes["H"] = await self.enter_async_context(head_of(self.root, min_interval_s=0.0))
+        self.nodes["H"] = await self.enter_async_context(head_of(self.root, min_interval_s=0.0, baseline="auto"))
         self.host = await self.add("host", "far", rebuild="on_demand")
         await self.publish("Hab")
         await self.step("Hab")
@@ -141,10 +143,13 @@ class Run(contextlib.AsyncExitStack):
 
 
 @pytest.fixture
-async def run(jobs):
+async def run(jobs, monkeypatch):
+    """The shares are in RAM, as those of a large model are."""
     with short_path() as root:
+        use_as_ram(root / "ram", monkeypatch)
         async with Run(root, jobs) as run:
             await run.start()
+            assert all(share_of(node).is_symlink() for node in run.nodes.values())
             yield run
 
 
@@ -195,13 +200,24 @@ async def test_shares_follow_a_rollback(run, monkeypatch, has_room):
 
 
 async def test_lost_and_damaged_shares_are_made_again(run):
-    shutil.rmtree(share_of(run.nodes["a"]))
+    shutil.rmtree(share_of(run.nodes["a"]).resolve())
     assert await run.step("Hab", resume=1) < 0.02
     await run.restart("b", damage)
     assert await run.step("Hab", resume=2) < 0.02
     damage(run.nodes["a"])  # only the encoder notices this
     await run.step("Hab")
     await run.check_files(run.host)
+
+
+async def test_the_end_of_a_job_frees_the_ram_and_keeps_the_share(run):
+    def end_job(node):
+        ram = share_of(node).resolve()
+        free_memory(node.home)
+        assert (ram.exists(), share_of(node).is_symlink()) == (False, False)
+
+    await run.restart("b", end_job)
+    assert await run.step("Hab") < 0.02
+    assert share_of(run.nodes["b"]).is_symlink()
 
 
 async def test_a_share_that_was_made_wrongly_is_corrected_before_it_is_used(run, monkeypatch):
@@ -244,7 +260,7 @@ async def test_the_head_deletes_its_copies_of_steps_that_no_longer_fit(run, monk
 
 async def test_a_new_epoch_continues_with_a_step(run):
     def lose_share_and_rotate(head):
-        shutil.rmtree(share_of(head))
+        shutil.rmtree(share_of(head).resolve().parent)  # as a reboot does
         rotate(head.home, head.identity, head.identity.ca_key)
 
     await run.restart("H", lose_share_and_rotate)

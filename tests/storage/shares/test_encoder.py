@@ -4,6 +4,7 @@ import socket
 
 import numpy as np
 import pytest
+from support.ram import use_as_ram
 from support.sums import plain_sum
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
@@ -13,7 +14,6 @@ from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage import ram_folder
 from patchswarm.storage.errors import StorageError
-from patchswarm.storage.files import Files
 from patchswarm.storage.shares.baseline import Baseline, State, leave_ram
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
@@ -222,10 +222,7 @@ def test_the_undo_log_of_the_previous_release_is_replayed(tmp_path):
 
 @pytest.mark.parametrize("cause", ["the job ends", "memory runs short"])
 def test_a_share_moves_to_ram_and_back_and_still_gives_small_steps(tmp_path, monkeypatch, cause):
-    (ram := tmp_path / "ram").mkdir()
-    monkeypatch.setattr(ram_folder, "MEMORY", ram)
-    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
-    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    ram = use_as_ram(tmp_path / "ram", monkeypatch)
     share, data = Share(tmp_path, Kind.BF16), np.random.default_rng(0).integers(0, 256, sum(SIZES), np.uint8)
     share.encode(data, b"", b"1" * 16)
     for free_bytes, parent, attempt in (1 << 30, b"1" * 16, b"2" * 16), (0, b"2" * 16, b"3" * 16):
@@ -244,11 +241,7 @@ def test_a_share_moves_to_ram_and_back_and_still_gives_small_steps(tmp_path, mon
 
 @pytest.mark.parametrize(("before", "nodes", "in_ram"), [(2, 2, True), (3, 3, True), (3, 2, False)])
 def test_a_share_needs_room_for_its_own_size_unless_fewer_nodes_remain(tmp_path, monkeypatch, before, nodes, in_ram):
-    (ram := tmp_path / "ram").mkdir()
-    monkeypatch.setattr(ram_folder, "MEMORY", ram)
-    monkeypatch.setattr(ram_folder, "MIN_BYTES", 0)
-    monkeypatch.setattr(ram_folder, "free_memory_bytes", lambda: ram_folder.SPARE * BATCH_BYTES)
-    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    use_as_ram(tmp_path / "ram", monkeypatch, lambda: ram_folder.SPARE * BATCH_BYTES)
     Share(tmp_path, Kind.BF16).encode(np.zeros(sum(SIZES), np.uint8), b"", b"1" * 16, before)
     baseline = Baseline(tmp_path / "state", tmp_path / "data")
     baseline.rewind(b"1" * 16)
