@@ -389,6 +389,7 @@ class Node:
         replica = self.replicas.pop(stream, None)
         if replica is None:
             return
+        replica.is_stopped = True
         del self.upkeeps[stream]
         self._anchors.pop(stream, None)
         tasks = self._stream_tasks.pop(stream)

@@ -109,6 +109,7 @@ class Publisher:
                     if self._baselines is not None:
                         await self._baselines.settle(replica, source.layout.size, is_base=register_only)
                     async with replica.building_lock:
+                        replica.gate.publish_advanced()
                         parent = self._parent(stream, replica)
                         checks, sums = self._noted(stream, parent)
                         draft = Draft(

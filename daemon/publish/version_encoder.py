@@ -385,6 +385,7 @@ class VersionEncoder:
 
     def _advance(self, size: int) -> None:
         self._done_bytes += size
+        self._replica.gate.publish_advanced()
         self._progress(self._done_bytes, self._size)
 
     # -- finishing ------------------------------------------------------------------------------------------

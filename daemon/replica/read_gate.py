@@ -1,8 +1,8 @@
 """Make readers wait until a stream's version can be read, and hash it for them if the slots hash on read.
 
 Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for a version that cannot
-be read has a time limit. Hashing, a rebuild on demand and a wait for the head's publish have none: they end with the
-build that is running.
+be read has a time limit. A wait for the head's publish lasts for as long as that advances. Hashing and a rebuild on
+demand have no limit: they also wait for the build that is running.
 
 Locking: every method runs on the event loop, in the reader's task. Hashing holds the build lock, so the caller must
 hold neither that lock nor one that a build takes. The other waits hold no lock.
@@ -11,6 +11,7 @@ hold neither that lock nor one that a build takes. The other waits hold no lock.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -30,6 +31,9 @@ from .versions import HeldVersions
 
 LEASE_WAIT_S: Final = 20.0
 """How long a lease request waits for a slot that is being updated in place, verified or repaired."""
+
+PUBLISH_STALL_S: Final = 120.0
+"""Readers stop waiting for a publish that has not advanced for this long, as when its trainer hangs."""
 
 
 class ReadGate:
@@ -58,6 +62,7 @@ class ReadGate:
         self._versions = versions
         self._monitor = monitor
         self._failures = failures
+        self._advanced_s = -math.inf
 
     def in_slot(self, version: int | None, reason: str) -> AbstractAsyncContextManager[int | None]:
         """Rebuild a pending version, or the latest one for None, and keep it in its slot while the context lasts.
@@ -97,13 +102,18 @@ class ReadGate:
                 self._failures.report_lease_problem(self._slots.leases.problem)
                 return lease
 
+    def publish_advanced(self) -> None:
+        """Note that a publish has begun, or has encoded some more."""
+        self._advanced_s = time.monotonic()
+
     @property
     def is_overwriting(self) -> bool:
-        """Whether a publish is writing to the head's one copy. One whose rollback has failed is not."""
-        return self._slots.prefers_one and self._building_lock.locked() and self._slots.is_updating_in_place
+        """Whether a publish is writing to the head's one copy, and has neither stalled nor failed."""
+        is_running = self._building_lock.locked() and time.monotonic() < self._advanced_s + PUBLISH_STALL_S
+        return is_running and self._slots.prefers_one and self._slots.is_updating_in_place
 
     async def overwrite_ended(self) -> None:
-        """Wait for such a publish, which its source may slow down at will, and keep the next ones out of the way."""
+        """Wait for such a publish, and keep the next ones out of the readers' way."""
         if self.is_overwriting and self._slots.count > 1:
             self._slots.expect_readers()
         changed = self._versions.changes()

@@ -101,6 +101,8 @@ class Replica:
         self.threads = threads
         """The number of threads that work on one version."""
         self.building_lock = asyncio.Lock()
+        self.is_stopped = False
+        """Whether the node has let go of this replica. Requests may still hold it."""
         self.rebuilt: Callable[[bytes], object] = lambda _manifest: None
         """Called on the event loop when a version is fully written, before it is verified and committed."""
         self.repair_with: Callable[[Mapping[int, bytes]], Awaitable[object]] | None = None

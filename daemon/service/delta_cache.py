@@ -42,7 +42,7 @@ from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
 from ..client.delta import FORMAT, RELATIVE_FORMAT
-from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownVersionError
+from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownStreamError, UnknownVersionError
 from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
@@ -157,6 +157,7 @@ class DeltaCache:
                 replica.deltas.follows_from(start, timeout_s)
         prepared: set[bytes] = set()
         while True:
+            _check_running(replica)
             replica.schedule.in_use()
             events, newest = [replica.versions.changes()], self._newest(replica, staged=not relative)
             if newest is not None and (self._is_after(replica, newest, start) if end is None else newest >= end):
@@ -226,8 +227,8 @@ class DeltaCache:
         """Return the newest version that is committed, with or without files, or else `staged`."""
         changes = replica.deltas.staged if staged else None
         newest = replica.newest()
-        if staged and isinstance(newest, Slot) and replica.gate.is_overwriting and needs_slot(newest.layout):
-            newest = None  # the logs alone do not give its absolute delta
+        if staged and isinstance(newest, Slot) and replica.current() is None and needs_slot(newest.layout):
+            newest = None  # it is being overwritten, and the logs alone do not give its absolute delta
         found = [newest, changes.logs[-1].target if changes else None]
         return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
 
@@ -282,6 +283,7 @@ class DeltaCache:
 
     def _share_memory(self, replica: Replica) -> None:
         """Give a stream its part of the memory for relative deltas, until its readers have gone."""
+        _check_running(replica)  # nothing would take the part back
         replica.ahead.on_idle = partial(self._readers_gone, replica.stream)
         replica.ahead.note_reader()
         self._decoders[replica.stream] = replica.steps
@@ -576,6 +578,11 @@ async def _first_of(events: Iterable[asyncio.Event], timeout_s: float) -> None:
         await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         for each in waits:
             each.cancel()
+
+
+def _check_running(replica: Replica) -> None:
+    if replica.is_stopped:
+        raise UnknownStreamError(f"this node no longer follows stream {replica.stream!r}")
 
 
 def _check_doubts(replica: Replica, start: Order, moves: bool, after_doubts: Collection[str]) -> None:

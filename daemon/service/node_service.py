@@ -24,6 +24,7 @@ from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersi
 from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
 from ..api.routes.fleet import FleetBackend
+from ..client.calls import LONG_POLL_S
 from ..client.errors import (
     InvalidRequestError,
     LocalError,
@@ -239,13 +240,14 @@ class NodeService:
         while True:
             replica = self._replica(stream)
             changed = replica.versions.changes()
-            current = replica.newest()
-            left_s = deadline - time.monotonic()
+            is_overwritten = replica.gate.is_overwriting  # first, since a commit may fall between
+            current, left_s = replica.newest(), deadline - time.monotonic()
             if current is not None and _reached(current, at_least, epoch):
-                if left_s <= 0 or not replica.gate.is_overwriting:  # the caller could not lease that version
+                # An overwritten version cannot be leased, so it is only for a caller that will not ask again.
+                if not is_overwritten or (left_s <= 0 and timeout_s < LONG_POLL_S):
                     return version_info(replica, current)
                 left_s = min(left_s, BUSY_RETRY_S)  # an aborted publish sets no event
-            elif left_s <= 0:
+            if left_s <= 0:
                 return None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):

@@ -19,12 +19,14 @@ from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import bases, version_encoder
 from patchswarm.daemon.replica import read_gate, schedule
 from patchswarm.daemon.replica.bootstrap import Bootstrap
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
+from patchswarm.daemon.service import node_service
 from patchswarm.protocol.chain.snapshot_policy import size_of
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage import ram_folder
@@ -287,6 +289,28 @@ async def test_no_answer_leads_a_reader_to_the_files_that_a_publish_overwrites(r
             waiting = asyncio.create_task(service.wait(STREAM, 1, 60))
             await asyncio.sleep(0)
         assert (await service.lease(STREAM, (await waiting).version, 60)).version == 2
+
+
+async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_client_asks_again(rig, monkeypatch):
+    monkeypatch.setattr(node_service, "LONG_POLL_S", 0.02)
+    async with rig.running() as head:
+        await rig.step()
+        async with publishing(rig):
+            assert await head.node.service.wait(STREAM, 1, 0.02) is None
+            assert (await head.node.service.wait(STREAM, 1, 0.01)).version == 1
+
+
+async def test_readers_give_up_on_a_publish_whose_trainer_hangs(rig, monkeypatch):
+    async with rig.running() as head:
+        await rig.step()
+        async with publishing(rig):
+            monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.0)
+            leasing = asyncio.create_task(head.node.service.lease(STREAM, None, 60))
+            await until(lambda: not rig.slots.keeps_one)
+            monkeypatch.setattr(read_gate, "PUBLISH_STALL_S", 0.0)
+            with pytest.raises(UnknownVersionError):
+                await leasing
+            assert (await head.node.service.wait(STREAM, 1, 60)).version == 1
 
 
 async def test_absolute_deltas_are_served_during_a_publish(rig):

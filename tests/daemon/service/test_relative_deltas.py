@@ -18,7 +18,13 @@ from patchswarm import apply_delta, check_sums
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import InvalidRequestError, LoadInFullError, UnknownRouteError, UnknownVersionError
+from patchswarm.daemon.client.errors import (
+    InvalidRequestError,
+    LoadInFullError,
+    UnknownRouteError,
+    UnknownStreamError,
+    UnknownVersionError,
+)
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
@@ -359,7 +365,11 @@ async def test_only_streams_with_readers_share_the_memory():
         assert fleet.replica.steps.streams == 1
         await fleet.client.delta("other", 1, 2, relative=True)
         assert [each.steps.streams for each in fleet.member.node.replicas.values()] == [2, 2]
+        waiting = asyncio.create_task(fleet.member.node.service.next_delta("other", 2, None, 60, relative=True))
+        await asyncio.sleep(0)
         await fleet.member.node.stop_replica("other")
+        with pytest.raises(UnknownStreamError, match="no longer follows"):
+            await waiting
         assert fleet.replica.steps.streams == 1
 
 
