@@ -33,7 +33,7 @@ LEASE_WAIT_S: Final = 20.0
 """How long a lease request waits for a slot that is being updated in place, verified or repaired."""
 
 PUBLISH_STALL_S: Final = 120.0
-"""Readers stop waiting for a publish that has not advanced for this long, as when its trainer hangs."""
+"""Readers give up on a publish whose trainer hangs after this long, plus the time of a slow pass over the model."""
 
 
 class ReadGate:
@@ -108,12 +108,15 @@ class ReadGate:
 
     @property
     def is_overwriting(self) -> bool:
-        """Whether a publish is writing to the head's one copy, and has neither stalled nor failed."""
-        is_running = self._building_lock.locked() and time.monotonic() < self._advanced_s + PUBLISH_STALL_S
-        return is_running and self._slots.prefers_one and self._slots.is_updating_in_place
+        """Whether a publish or a rebuild is writing to the head's one copy, and has neither stalled nor failed."""
+        slot = self._slots.overwritten() if self._slots.prefers_one and self._building_lock.locked() else None
+        if slot is None:
+            return False
+        stall_s = PUBLISH_STALL_S + slot.layout.size / VERIFY_BYTES_PER_S  # progress is reported only after large jobs
+        return self._schedule.rebuilding is not None or time.monotonic() < self._advanced_s + stall_s
 
     async def overwrite_ended(self) -> None:
-        """Wait for such a publish, and keep the next ones out of the readers' way."""
+        """Wait for such an update, and keep the next ones out of the readers' way."""
         if self.is_overwriting and self._slots.count > 1:
             self._slots.expect_readers()
         changed = self._versions.changes()

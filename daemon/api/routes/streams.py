@@ -159,6 +159,8 @@ class StreamEndpoints:
         status = self._service.status(call.stream)
         here = f"version {status.current.version}" if status.current else "no version"
         wanted = f", not yet {query.min}" if query.min else " yet"
+        if status.publisher and status.current and status.current.version >= query.min and query.epoch is None:
+            wanted = ", but the next version is overwriting it"
         raise VersionNotReadyError(
             f"stream {call.stream!r} has {here} here after {query.wait:g} s{wanted}",
             remedy="ask with a longer wait",

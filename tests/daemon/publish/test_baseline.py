@@ -19,7 +19,7 @@ from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import UnknownVersionError
+from patchswarm.daemon.client.errors import UnknownVersionError, VersionNotReadyError
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import bases, version_encoder
 from patchswarm.daemon.replica import read_gate, schedule
@@ -292,11 +292,13 @@ async def test_no_answer_leads_a_reader_to_the_files_that_a_publish_overwrites(r
 
 
 async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_client_asks_again(rig, monkeypatch):
-    monkeypatch.setattr(node_service, "LONG_POLL_S", 0.02)
-    async with rig.running() as head:
+    for module in calls, node_service:
+        monkeypatch.setattr(module, "LONG_POLL_S", 0.02)
+    async with rig.running() as head, AsyncClient(head.config.local.socket) as client:
         await rig.step()
         async with publishing(rig):
-            assert await head.node.service.wait(STREAM, 1, 0.02) is None
+            with pytest.raises(VersionNotReadyError, match="the next version is overwriting it"):
+                await client._connection.ask(calls.WaitCall(STREAM, 1, None).turn())
             assert (await head.node.service.wait(STREAM, 1, 0.01)).version == 1
 
 
@@ -311,6 +313,17 @@ async def test_readers_give_up_on_a_publish_whose_trainer_hangs(rig, monkeypatch
             with pytest.raises(UnknownVersionError):
                 await leasing
             assert (await head.node.service.wait(STREAM, 1, 60)).version == 1
+
+
+async def test_readers_wait_for_a_rebuild_of_the_one_copy_too(rig):
+    async with rig.running() as head:
+        await rig.step()
+        replica = head.node.replicas[STREAM]
+        async with publishing(rig):
+            with patch.object(read_gate, "PUBLISH_STALL_S", -60.0):
+                assert not replica.gate.is_overwriting
+                with patch.object(replica.schedule, "rebuilding", 2):  # as on a sharded head with keep_replica
+                    assert replica.gate.is_overwriting
 
 
 async def test_absolute_deltas_are_served_during_a_publish(rig):
