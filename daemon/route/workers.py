@@ -259,6 +259,8 @@ class WorkerSelector:
                     gateway = Gateway(*key, name, direct_ok_s=now_s, any_ok_s=now_s)
                 gateway.lag = each.lag or 0
                 if host.node not in absent:
+                    if each.ready and not gateway.ready and gateway.is_doubtful and gateway.lookup_due_s < math.inf:
+                        gateway.lookup_due_s = now_s  # it may have been too busy starting to give its ID
                     gateway.ready, gateway.restarting, gateway.vanished_s = each.ready, each.restarting, -math.inf
                     gateway.reloading = each.reloading
                     gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
@@ -309,7 +311,8 @@ class WorkerSelector:
         started = []
         for gateway in self._gateways.values():
             is_due = now_s >= gateway.lookup_due_s
-            if is_due or (gateway.is_suspect and now_s >= gateway.looked_up_s + _SUSPECT_S):
+            is_nameless = gateway.is_doubtful and gateway.answered_as is None and gateway.direct in gateway.working
+            if is_due or ((gateway.is_suspect or is_nameless) and now_s >= gateway.looked_up_s + _SUSPECT_S):
                 gateway.lookup_due_s = gateway.looked_up_s = math.inf
                 gateway.lookup = asyncio.create_task(self._look_up(gateway, is_shared=urls[gateway.url] > 1))
                 started += [gateway.lookup] if is_due else []

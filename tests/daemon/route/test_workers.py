@@ -148,6 +148,16 @@ async def test_an_address_that_falls_silent_before_it_passed_a_check_must_be_ide
     assert await settle(chooser, clock, owner) == {9000}
 
 
+@pytest.mark.parametrize("was_ready", [True, False])
+async def test_a_gateway_that_was_too_busy_to_give_its_id_is_asked_again_as_soon_as_it_works(clock, was_ready):
+    url, answers = "http://192.168.1.2:9000", [None]
+    chooser = identifying(answers)
+    await settle(chooser, clock, host(2, url=url, ready=was_ready), rounds=2)
+    answers[0] = id_of(2, url)
+    await settle(chooser, clock, host(2, url=url), rounds=2)
+    assert [each.was_identified for each in chooser.gateways] == [True]
+
+
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
 async def test_a_gateway_that_listens_on_a_wildcard_is_recognized_at_its_hosts_address(clock, wildcard):
     chooser = identifying([id_of(2, f"http://{wildcard}:9000")])
