@@ -66,6 +66,8 @@ class Fleet:
 
     async def miss(self, *versions):
         """Stop the gateway, and let the host commit these versions."""
+        if (slots := self.member.node.replicas[host.STREAM].slots).on_demand:
+            await until(lambda: not slots.leases.count(), 60)  # the workers prepare for relative deltas under a lease
         await self.stack.aclose()
         for version in versions:
             await self.publish(version)
