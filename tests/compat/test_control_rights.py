@@ -103,11 +103,16 @@ async def test_a_released_gateway_of_another_stream_is_dropped_from_a_killed_hos
         "X-Patchswarm-Gateway"
     ] != f"127.0.0.1:{port}":
         pass
+
+    async def until_listed(count):
+        async with asyncio.timeout(WAIT_S):
+            while (await router.ask("/workers")).json()["workers"][0]["gateways"] != count:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+    await until_listed(1)  # HAProxy may serve it earlier, and the next wait would end before any check has failed
     service._process.kill()
     dying.kill()
-    async with asyncio.timeout(WAIT_S):
-        while (await router.ask("/workers")).json()["workers"][0]["gateways"]:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+    await until_listed(0)
     stranger, _ = gateway(other, "llama", second)
     await until_status(stranger, 200, "/generate", {"text": "hi"})
     log = root / f"{router.url.rpartition(':')[2]}.log"
