@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from .endpoint import Answer, Endpoint, RolloutError
-from .engines import Experts, Request, SglangResponse, Tokens, VllmResponse
+from .engines import Experts, Request, SglangResponse, Tokens, VllmResponse, VllmTokensResponse
 
 _ABORTS: Final = 10
 _MINIMA: Final = ("min_tokens", "min_new_tokens")
@@ -59,16 +59,23 @@ class Completer:
             request, aborts = _continued(request, tokens.token_ids), 0
 
     async def _ask(self, session: str, request: Request, oldest: int) -> Answer[Tokens]:
-        body = self.kind.body(request) | {"weight_version": {"min_version": oldest}}
+        kind = VllmTokensResponse if request.images and self.kind is VllmResponse else self.kind
+        body = kind.body(request) | {"weight_version": {"min_version": oldest}}
         body |= {"model": self.model} if self.model else {}
         async with self.endpoint.connect() as connection:
             partial = _can_continue(request.sampling)
-            answer = await connection.generate(self.kind.PATH, lambda: body, self.kind, session, partial=partial)
+            answer = await connection.generate(kind.PATH, lambda: body, kind, session, partial=partial)
         tokens = answer.body.tokens(request.routing or (1, 1))
         answer.turn(len(tokens.token_ids), oldest, answer.end)
         if _lacks_logprobs(request, tokens) and not answer.is_partial:
             raise RolloutError(
                 f"{answer.gateway} did not return a logprob for each token", remedy="see the engine's log"
+            )
+        if request.images and not answer.is_partial and tokens.prompt_tokens != len(request.prompt_ids):
+            raise RolloutError(
+                f"{answer.gateway} made {tokens.prompt_tokens} tokens of a prompt with images, and the trainer made "
+                f"{len(request.prompt_ids)}",
+                remedy="give the engines the trainer's image processor settings, and use the tested engine release",
             )
         return Answer(tokens, answer.start, answer.end, answer.gateway, answer.is_partial)
 

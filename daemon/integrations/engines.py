@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -12,6 +13,19 @@ import msgspec
 import numpy as np
 
 Experts = np.ndarray[Any, Any]
+
+
+@dataclass(frozen=True)
+class Images:
+    """A prompt's images as data URLs. In the prompt, each is a run of `token_id`, as the model reads it."""
+
+    urls: tuple[str, ...]
+    token_id: int
+    processor_kwargs: Mapping[str, Any]
+
+    def collapsed(self, ids: list[int]) -> list[int]:
+        """Return the prompt with one token for each image, which the engines expand again."""
+        return [each for before, each in itertools.pairwise([None, *ids]) if not before == each == self.token_id]
 
 
 @dataclass(frozen=True)
@@ -28,6 +42,7 @@ class Request:
     logprobs: bool
     routing: tuple[int, int] | None = None
     experts_start: int = 0
+    images: Images | None = None
 
 
 @dataclass(frozen=True)
@@ -43,6 +58,7 @@ class Tokens:
     cached_tokens: int | None
     finish_reason: str | None
     text: str | None
+    prompt_tokens: int | None = None
 
 
 class _VllmLogprobs(msgspec.Struct):
@@ -62,6 +78,7 @@ class _VllmDetails(msgspec.Struct):
 
 
 class _VllmUsage(msgspec.Struct):
+    prompt_tokens: int | None = None
     prompt_tokens_details: _VllmDetails | None = None
 
 
@@ -93,8 +110,8 @@ class VllmResponse(msgspec.Struct):
 
     def tokens(self, _routing: tuple[int, int]) -> Tokens:
         """Decode the answer."""
-        (choice,), details = self.choices, self.usage.prompt_tokens_details if self.usage else None
-        experts = choice.routed_experts
+        (choice,), usage = self.choices, self.usage or _VllmUsage()
+        experts, details = choice.routed_experts, usage.prompt_tokens_details
         return Tokens(
             choice.token_ids,
             choice.logprobs.token_logprobs if choice.logprobs else None,
@@ -102,7 +119,44 @@ class VllmResponse(msgspec.Struct):
             details.cached_tokens if details else None,
             choice.finish_reason,
             choice.text,
+            usage.prompt_tokens,
         )
+
+
+class _VllmLogprob(msgspec.Struct):
+    logprob: float
+
+
+class _VllmContent(msgspec.Struct):
+    content: list[_VllmLogprob] | None = None
+
+    @property
+    def token_logprobs(self) -> list[float]:
+        return [each.logprob for each in self.content or ()]
+
+
+class _VllmTokensChoice(_VllmChoice):
+    logprobs: _VllmContent | None = None  # type: ignore[assignment]
+
+
+class VllmTokensResponse(VllmResponse):
+    """The answer of vLLM's /inference/v1/generate, its only route that takes token IDs with images. It has no text."""
+
+    PATH: ClassVar[str] = "/inference/v1/generate"
+
+    choices: tuple[_VllmTokensChoice]
+
+    @staticmethod
+    def body(request: Request) -> dict[str, Any]:
+        """Return the request's JSON."""
+        sampling, images = VllmResponse.body(request), request.images
+        del sampling["prompt"], sampling["return_token_ids"]
+        body = {"token_ids": request.prompt_ids, "sampling_params": sampling}
+        if images:
+            body["token_ids"] = images.collapsed(request.prompt_ids)
+            body["content_parts"] = [{"type": "image_url", "url": url} for url in images.urls]
+            body |= {"mm_processor_kwargs": dict(images.processor_kwargs)} if images.processor_kwargs else {}
+        return body
 
 
 class _SglangReason(msgspec.Struct):
@@ -110,6 +164,7 @@ class _SglangReason(msgspec.Struct):
 
 
 class _SglangMeta(msgspec.Struct):
+    prompt_tokens: int | None = None
     finish_reason: _SglangReason | None = None
     output_token_logprobs: list[tuple[float, int, Any]] | None = None
     routed_experts: str | None = None
@@ -134,8 +189,10 @@ class SglangResponse(msgspec.Struct):
     def body(request: Request) -> dict[str, Any]:
         """Return the request's JSON."""
         sampling = {"sampling_seed" if name == "seed" else name: value for name, value in request.sampling.items()}
+        images = request.images
         return {
-            "input_ids": request.prompt_ids,
+            "input_ids": images.collapsed(request.prompt_ids) if images else request.prompt_ids,
+            **({"image_data": list(images.urls)} if images else {}),
             "sampling_params": sampling | {"max_new_tokens": request.max_tokens},
             "return_logprob": request.logprobs,
             "return_routed_experts": request.routing is not None,
@@ -154,4 +211,5 @@ class SglangResponse(msgspec.Struct):
             meta.cached_tokens,
             meta.finish_reason.type if meta.finish_reason else None,
             self.text,
+            meta.prompt_tokens,
         )
