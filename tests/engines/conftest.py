@@ -84,6 +84,9 @@ ARGUMENTS |= {"vllm-storing": "", "sglang-storing": "--enable-response-store"}
 ARGUMENTS |= {f"{kind}-{name}-check": "" for kind in FAMILIES for name in ("dense", "faulty")}
 ARGUMENTS |= {"vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
 ARGUMENTS |= {f"{kind}-moe-defaults": "" for kind in FAMILIES if device() == "cuda"}
+ARGUMENTS |= {"vllm-vision": "--logprobs-mode processed_logprobs --trust-request-mm-kwargs", "sglang-vision": ""}
+FP32 = '--hf-overrides {"head_dtype":"float32","moe_router_dtype":"float32"}'
+ARGUMENTS |= {f"vllm-{name}-fp32-family": FP32 for name in ("deepseek_v3", "vision")}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
@@ -100,6 +103,7 @@ NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py"
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py", "test_probes.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
+NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py"]
 NEED_ENGINES += ["test_fleet_events.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
 
@@ -172,6 +176,8 @@ def write_checkpoints(folder, setup):
     models = pytest.importorskip("real_engines.models")
     if "mtp" in setup:
         paths = {"final": pytest.importorskip("real_engines.mtp_model").write_mtp_model(folder / "final")}
+    elif "vision" in setup:
+        paths = {"final": pytest.importorskip("real_engines.vision_model").write_vision_model(folder / "final")}
     elif setup.endswith("family"):
         paths = {
             "final": pytest.importorskip("real_engines.families").write_family(folder / "final", setup.split("-")[1])
