@@ -161,7 +161,9 @@ DOCUMENTED: Final = frozenset(
     (
         "integrations.miles",
         "integrations.openrlhf",
+        "integrations.skyrl",
         "integrations.slime",
+        "integrations.slime_rollout",
         "integrations.trl",
         "integrations.verl",
         "daemon.local.aio_client",
@@ -193,7 +195,9 @@ ALIASES: Final = {
     "integrations": _to(),
     "integrations.miles": _to("daemon.integrations.miles"),
     "integrations.openrlhf": _to("daemon.integrations.openrlhf"),
+    "integrations.skyrl": _to("daemon.integrations.skyrl"),
     "integrations.slime": _to("daemon.integrations.slime"),
+    "integrations.slime_rollout": _to("daemon.integrations.slime_rollout"),
     "integrations.trl": _to("daemon.integrations.trl"),
     "integrations.verl": _to("daemon.integrations.verl"),
     # Paths and names of commit b788435.
