@@ -1,4 +1,4 @@
-"""Start the demo's processes: a head node, a router, and two rollout hosts with vLLM, of which one only dials out."""
+"""Start the demo's processes: a head node, a router, and two rollout hosts with real engines, of which one only dials out."""
 
 from __future__ import annotations
 
@@ -28,16 +28,26 @@ class Host:
     """
 
     def __init__(
-        self, node: Node, invite: str, token: str, engine_arguments: Sequence[str], *, dials_out: bool
+        self,
+        node: Node,
+        invite: str,
+        token: str,
+        engine_arguments: Sequence[str],
+        *,
+        dials_out: bool,
+        kind: str = "vllm",
+        options: Sequence[str] = (),
     ) -> None:
         self.node = node
         self.address = f"127.0.0.1:{free_port()}"
         self._token = token
         self._dials_out = dials_out
-        engine, environment = serve_with("vllm", node.home.with_name(f"{node.name}-engine"))
+        engine, environment = serve_with(kind, node.home.with_name(f"{node.name}-engine"))
         network = ["--listen", "", "--gateway-advertise", "127.0.0.2"] if dials_out else ["--listen", node.address]
-        self._arguments = ["--site", node.site, "--gateway-listen", self.address, *network, *engine, *engine_arguments]
-        self._environment = environment | {"PATCHSWARM_JOIN_TOKEN": invite, "PATCHSWARM_GATEWAY_TOKEN": token}
+        self._arguments = ["--site", node.site, "--gateway-listen", self.address, *network, *options]
+        self._arguments += [*engine, *engine_arguments]
+        self._environment = environment | {"PATCHSWARM_JOIN_TOKEN": invite}
+        self._environment |= {"PATCHSWARM_GATEWAY_TOKEN": token} if token else {}
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -101,14 +111,32 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def run_cluster(root: Path, engine_arguments: Sequence[str] = ()) -> Iterator[Cluster]:
-    """Run the processes for the duration of the context, with their homes and logs in `root`."""
-    token, address = secrets.token_hex(16), f"127.0.0.1:{free_port()}"
+def run_cluster(
+    root: Path,
+    engine_arguments: Sequence[str] = (),
+    *,
+    kind: str = "vllm",
+    options: Sequence[str] = (),
+    has_token: bool = True,
+) -> Iterator[Cluster]:
+    """Run the processes for the duration of the context, with their homes and logs in `root`.
+
+    `kind` is the engine, and `options` are those of `serve` itself.
+    """
+    token, address = secrets.token_hex(16) if has_token else "", f"127.0.0.1:{free_port()}"
     with LocalFleet(root) as fleet, contextlib.ExitStack() as stack:
         head = fleet.add_head("trainer")
         invite = head.invite("--uses", "2")
         hosts = [
-            Host(Node(root, name, name), invite, token, engine_arguments, dials_out=name == "west")
+            Host(
+                Node(root, name, name),
+                invite,
+                token,
+                engine_arguments,
+                dials_out=name == "west",
+                kind=kind,
+                options=options,
+            )
             for name in ("east", "west")
         ]
         for host in hosts:

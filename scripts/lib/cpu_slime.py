@@ -1,0 +1,77 @@
+"""Run a trainer script of slime or miles on a CPU, on a local Ray cluster of its own.
+
+    python -m cpu_slime CHECKOUT/train.py ARGUMENTS...
+
+No file of the framework or of Megatron-LM is changed. `prepare` runs in the driver and in each Ray worker. Ray still
+schedules the ranks on its "GPU" resource, which is only a count.
+"""
+
+# mypy: disable-error-code="import-not-found"
+from __future__ import annotations
+
+import importlib.util
+import os
+import runpy
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Final
+from unittest.mock import Mock
+
+import cpu_cuda
+import torch
+
+_PLACEHOLDERS: Final = cpu_cuda.placeholders("megatron", "miles", "sglang", "slime")
+
+
+def prepare() -> None:
+    """Patch this process."""
+    _PLACEHOLDERS.__enter__()
+    cpu_cuda.redirect()
+    vars(torch.cuda).update(
+        set_device=lambda _: None,
+        get_device_properties=lambda *_: SimpleNamespace(name="CPU", major=9, minor=0, total_memory=1 << 40),
+        mem_get_info=lambda *_: (1 << 40, 1 << 40),
+    )
+    type.__setattr__(torch.cpu.Stream, "synchronize", lambda _: None)
+    # SGLang's argument parser imports these, which need torchvision and Triton.
+    sys.modules["sglang.srt.configs.utils"] = Mock()
+    sys.modules["sglang.srt.layers.attention.fla.chunk_delta_h"] = Mock(CHUNK_SIZE=64)
+    if importlib.util.find_spec("slime"):
+        _select_accelerator()
+
+
+def _select_accelerator() -> None:
+    from slime.utils import accelerator
+
+    overrides = {
+        "device_type": "cpu",
+        "communication_backend_name": "gloo",
+        "is_available": lambda _: True,
+        "current_device": lambda _: "cpu",
+        "device_name": lambda *_: "cpu",
+    }
+    accelerator.set_accelerator(type("CpuAccelerator", (accelerator.CUDAAccelerator,), overrides)())
+
+
+def main() -> None:
+    """Start Ray, and run the script as `python SCRIPT` would."""
+    import ray
+
+    del sys.argv[0]
+    ray.init(
+        address="local",
+        num_cpus=16,
+        num_gpus=4,
+        include_dashboard=False,
+        object_store_memory=100_000_000,
+        runtime_env={"worker_process_setup_hook": "cpu_slime.prepare"},
+        _node_ip_address="127.0.0.1",
+        _temp_dir=str(Path(os.environ["HOME"]) / "ray"),
+    )
+    prepare()
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()
