@@ -15,7 +15,8 @@ from .engines import Experts, Request, SglangResponse, Tokens, VllmResponse, Vll
 _ABORTS: Final = 10
 _MINIMA: Final = ("min_tokens", "min_new_tokens")
 _STATELESS: Final = frozenset(
-    {"temperature", "top_p", "top_k", "min_p", "logit_bias", "ignore_eos", "stop_token_ids", "skip_special_tokens"}
+    {"temperature", "top_p", "top_k", "min_p", "logit_bias", "ignore_eos", "stop_token_ids"}
+    | {"skip_special_tokens", "include_stop_str_in_output"}
 )
 """Sampling settings that act the same when generated tokens have become part of the prompt."""
 _NEUTRAL: Final = {"repetition_penalty": 1, "presence_penalty": 0, "frequency_penalty": 0, "stop": [], "n": 1}
@@ -34,13 +35,14 @@ class Completer:
     ) -> Answer[Tokens]:
         """Return a finished turn from version `oldest` or later ones. Raises RolloutError.
 
-        `experts` are the known routed experts of the prompt's first tokens. The engines are asked only for the rest,
-        and the answer has all. Its text is None if it was continued, because a part can end inside a character.
+        The answer has the routed experts from `request.experts_start` on. `experts` are the first of these, if they are
+        known, and the engines are asked only for the rest. The answer's text is None if the turn was continued, because
+        a part can end inside a character.
         """
         parts: list[Answer[Tokens]] = []
-        aborts = 0
+        aborts, first = 0, request.experts_start
         while True:
-            request = replace(request, experts_start=0 if experts is None else len(experts))
+            request = replace(request, experts_start=first + (0 if experts is None else len(experts)))
             answer = await self._ask(session, request, parts[-1].end if parts else oldest)
             tokens = answer.body
             if not answer.is_partial:
@@ -53,7 +55,7 @@ class Completer:
                     raise RolloutError(problem, remedy="see the engine's log")
                 continue
             if (found := _all_experts(request, answer, experts)) is not None:
-                experts = found[: len(request.prompt_ids) + kept - 1]
+                experts = found[: len(request.prompt_ids) + kept - 1 - first]
             tokens = replace(tokens, token_ids=tokens.token_ids[:kept], log_probs=(tokens.log_probs or [])[:kept])
             parts.append(replace(answer, body=tokens))
             request, aborts = _continued(request, tokens.token_ids), 0
@@ -110,7 +112,8 @@ def _all_experts(request: Request, answer: Answer[Tokens], known: Experts | None
     new, total = answer.body.routed_experts, len(request.prompt_ids) + len(answer.body.token_ids) - 1
     wanted = total - request.experts_start
     if new is not None and len(new) in {wanted, total}:  # older engines ignore the start
-        return new if known is None else np.concatenate([known, new[len(new) - wanted :]])
+        new = new[len(new) - wanted :]
+        return new if known is None else np.concatenate([known, new])
     if answer.is_partial:
         return None
     if new is None:

@@ -1,0 +1,209 @@
+"""What SkyRL's trainer and generators get from the adapter. test_skyrl_fleet.py runs its real trainer."""
+
+import asyncio
+import base64
+import io
+import sys
+from functools import reduce
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from daemon.single import until
+
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.integrations.skyrl import use_fleet
+
+ENGINE = "generator.inference_engine"
+DEFAULTS = {
+    "trainer.strategy": "fsdp",
+    "trainer.placement.colocate_all": False,
+    "trainer.policy.model.lora.rank": 0,
+    "trainer.policy.language_model_only": False,
+    "trainer.fully_async.simulate_training": False,
+    "generator.vision_language_generator": False,
+    "generator.sampling_params.max_generate_length": 9,
+    f"{ENGINE}.num_engines": 1,
+    f"{ENGINE}.engine_init_kwargs": {},
+    **{f"{ENGINE}.{name}": None for name in ("fp8_weight_sync_mode", "speculative_config", "served_model_name")},
+    **{f"{ENGINE}.enable_{name}": False for name in ("return_sample_support_set", "return_routed_experts", "pd")},
+}
+SAMPLING = {"min_tokens": 1, "include_stop_str_in_output": True, "stop": None, "max_tokens": 5, "logprobs": 1}
+
+
+@pytest.fixture(autouse=True)
+def _modules(monkeypatch):
+    monkeypatch.setitem(sys.modules, "skyrl.env_vars", SimpleNamespace(SKYRL_GENERATE_CONCURRENCY_PER_ENGINE=2))
+    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(remote=lambda **_: lambda worker: worker))
+
+
+def experiment(settings=None, trainer=None):
+    cfg = SimpleNamespace()
+    for key, value in (DEFAULTS | (settings or {})).items():
+        *path, name = key.split(".")
+        setattr(reduce(lambda node, part: vars(node).setdefault(part, SimpleNamespace()), path, cfg), name, value)
+    tokenizer = SimpleNamespace(batch_decode=lambda rows: [bytes(ids).decode() for ids in rows])
+    return SimpleNamespace(cfg=cfg, tokenizer=tokenizer, get_trainer=lambda **_: trainer)
+
+
+@pytest.fixture
+async def fleet():
+    """An endpoint at version 7 that first gives the `answers`. A token's routed expert is its position."""
+    state = SimpleNamespace(answers=[], version=7, bodies=[], sessions=[], is_open=asyncio.Event())
+    state.is_open.set()
+
+    async def handle(request):
+        state.bodies.append(body := await request.json())
+        state.sessions.append(request.headers.get("X-Session-Id"))
+        await state.is_open.wait()
+        ids, reason = state.answers.pop(0) if state.answers else ([97], "length")
+        rows = range(body.get("routed_experts_prompt_start", 0), len(body.get("prompt", ())) + len(ids) - 1)
+        np.save(experts := io.BytesIO(), np.array(rows).reshape(-1, 1, 1))
+        choice = {"token_ids": ids, "finish_reason": reason, "logprobs": {"token_logprobs": [-each for each in ids]}}
+        choice["routed_experts"] = base64.b64encode(experts.getvalue()).decode()
+        labels = {"weight_version_start": state.version, "weight_version_end": state.version}
+        return web.json_response({"choices": [choice], "path": request.path, **labels})
+
+    async def client(settings=None):
+        made = use_fleet(experiment(settings), f"127.0.0.1:{server.port}", "policy").get_inference_client()
+        await made.update(lambda: asyncio.sleep(0, 7))
+        return made
+
+    async with RawTestServer(handle) as server:
+        state.client = client
+        yield state
+
+
+async def test_a_turn_has_its_sampling_its_own_seed_and_the_latest_version(fleet):
+    client = await fleet.client()
+    batch = {"prompt_token_ids": [[1], [1]], "sampling_params": {"temperature": 0.5, "stop": ["x"]}}
+    output = await client.generate(batch, model="/models/qwen")
+    assert (output["responses"], output["stop_reasons"]) == (["a", "a"], ["length", "length"])
+    assert output["response_logprobs"] is output["rollout_expert_indices"] is None
+    sent = {"temperature": 0.5, "stop": ["x"], "repetition_penalty": 1, "max_tokens": 9, "logprobs": None}
+    assert (sent | {"weight_version": {"min_version": 7}}).items() <= fleet.bodies[0].items()
+    assert "model" not in fleet.bodies[0]
+    assert len({body["seed"] for body in fleet.bodies}) == 2
+
+
+async def test_a_trajectory_id_that_returns_with_newer_weights_is_another_session(fleet):
+    client = await fleet.client()
+    for salt in ("qwen:7", "qwen:7", "qwen:9"):
+        await client.generate({"prompt_token_ids": [[1]], "session_ids": ["3_0"], "cache_salt": salt})
+    assert fleet.sessions[0] == fleet.sessions[1] != fleet.sessions[2]
+
+
+async def test_a_preempted_turn_continues_with_the_routed_experts_that_skyrl_lacks(fleet):
+    client = await fleet.client({f"{ENGINE}.enable_return_routed_experts": True})
+    fleet.answers = [([97, 0xC3], "abort"), ([0xA9], "stop")]
+    batch = {"prompt_token_ids": [[1, 2, 3, 4]], "sampling_params": SAMPLING, "routed_experts_prompt_starts": [2]}
+    output = await client.generate(batch)
+    assert (output["responses"], output["response_logprobs"]) == (["aé"], [[-97, -0xC3, -0xA9]])
+    assert output["rollout_expert_indices"][0].ravel().tolist() == [2, 3, 4, 5]
+    assert [body["routed_experts_prompt_start"] for body in fleet.bodies] == [2, 5]
+
+
+async def test_openai_requests_need_the_latest_version_too(fleet):
+    client = await fleet.client()
+    payload = {"json": {"model": "/models/qwen", "messages": [], "session_id": "s"}}
+    paths = [(await call(payload))["path"] for call in (client.chat_completion, client.completion)]
+    assert (paths, fleet.sessions) == (["/v1/chat/completions", "/v1/completions"], ["s", "s"])
+    assert {"model": "policy", "weight_version": {"min_version": 7}}.items() <= fleet.bodies[0].items()
+
+
+async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_and_no_other(fleet):
+    client, published = await fleet.client(), asyncio.Future()
+    fleet.version = 8
+    updating = asyncio.create_task(client.update(lambda: published))
+    running = asyncio.create_task(client.generate({"prompt_token_ids": [[1]]}))
+    await until(lambda: fleet.bodies)
+    assert not (await asyncio.wait([running], timeout=0.1))[0]
+    published.set_result(8)
+    await updating
+    assert (await running)["response_ids"] == [[97]]
+    fleet.version = 9
+    with pytest.raises(RolloutError, match="version 9, which this job did not publish"):
+        await client.generate({"prompt_token_ids": [[1]]})
+
+
+async def test_num_engines_limits_the_running_requests(fleet):
+    client = await fleet.client({f"{ENGINE}.num_engines": 2})
+    fleet.is_open.clear()
+    running = asyncio.create_task(client.generate({"prompt_token_ids": [[1]] * 6}))
+    await until(lambda: len(fleet.bodies) >= 4)
+    await asyncio.wait([running], timeout=0.1)
+    assert len(fleet.bodies) == 4
+    fleet.is_open.set()
+    assert len((await running)["responses"]) == 6
+
+
+@pytest.mark.parametrize("batch", [{"prompt_token_ids": None}, {"mm_features": [{}]}, {"sampling_params": {"n": 2}}])
+async def test_a_request_that_would_lose_something_is_refused(fleet, batch):
+    with pytest.raises(BadInputError, match="neither images nor n"):
+        await (await fleet.client()).generate({"prompt_token_ids": [[1]]} | batch)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "remedy"),
+    [
+        ("trainer.placement.colocate_all", True, "false"),
+        ("trainer.policy.model.lora.rank", 8, "LoRA"),
+        ("generator.vision_language_generator", True, "text"),
+        (f"{ENGINE}.enable_return_sample_support_set", True, "false"),
+        (f"{ENGINE}.fp8_weight_sync_mode", "mxfp8", "quantize_like"),
+    ],
+)
+def test_a_setting_that_the_fleet_cannot_honour_is_refused_by_name(key, value, remedy):
+    with pytest.raises(BadInputError, match=f"{key}={value}") as caught:
+        use_fleet(experiment({key: value}), "127.0.0.1:1", "policy")
+    assert remedy in caught.value.remedy
+
+
+def test_a_misspelled_option_is_refused_before_the_models_load():
+    with pytest.raises(BadInputError, match="no option quantise_like"):
+        use_fleet(experiment(), "127.0.0.1:1", "policy", quantise_like="fp8")
+
+
+def test_settings_for_engines_that_skyrl_no_longer_starts_are_reported(caplog):
+    use_fleet(experiment({f"{ENGINE}.engine_init_kwargs": {"kv_cache_dtype": "fp8"}}), "127.0.0.1:1", "policy")
+    assert "kv_cache_dtype" in caplog.text
+
+
+class Trainer:
+    """Calls its one worker in a thread, where SkyRL would call Ray actors."""
+
+    def __init__(self, model):
+        self.global_step, self.all_metrics, self._model = 0, {}, model
+
+    def build_models(self, policy, _critic, _reference):
+        worker = policy()
+        worker.cfg, worker.model = self.cfg.trainer, SimpleNamespace(model=self._model)
+
+        def call(_dispatch, name, *arguments):
+            return [asyncio.to_thread(getattr(worker, name), *arguments)]
+
+        self.policy_model, self.dispatch = SimpleNamespace(async_run_ray_method=call), SimpleNamespace()
+
+
+def built(base, **options):
+    """Return a trainer with FP32 master weights, as FSDP holds them, and its client."""
+    torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
+    trainer = Trainer(transformers.AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32))
+    made = use_fleet(experiment({"trainer.policy.model.path": str(base)}, trainer), "127.0.0.1:1", **options)
+    trainer.cfg = made.cfg
+    made.get_trainer().build_models(SimpleNamespace(__ray_actor_class__=object), None, None)
+    return trainer, made.get_inference_client()
+
+
+def test_each_weight_sync_publishes_the_policy_with_the_users_options(head, tmp_path):
+    models = pytest.importorskip("real_engines.models")
+    trainer, client = built(models.write_model(tmp_path / "base"), keep=["model.norm.*"])
+    for trainer.global_step in (4, 5):
+        asyncio.run(trainer.dispatch.save_weights_for_sampler())
+    assert (head.labels(), client.weight_version) == (["step 4", "step 5"], 2)
+    assert trainer.all_metrics["patchswarm/version"] == 2
+    wide = [name for name, tensor in models.read_tensors(head.path()).items() if tensor.element_size() == 4]
+    assert wide == ["model.norm.weight"]
