@@ -3,23 +3,29 @@
 Neither framework has a setting for its updater. Both import the delta updater only when they build it, which is after
 the hook of `--custom-megatron-init-path` has run, so that hook can exchange the class. The replacement keeps the
 framework's own conversion to Hugging Face names and its calls to the engines.
+
+In later releases of miles, the class is only a transfer protocol. A `WeightUpdater` has the model, counts the versions
+and feeds the protocol with gathered tensors.
 """
 
 from __future__ import annotations
 
 import importlib
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 from ..errors import BadInputError
 from ..trainer.publisher import Publisher
+from .patching import replaced
 from .settings import settings_of
 
 _CLASS: Final = "UpdateWeightFromDiskDelta"
+_PROTOCOL_MODULE: Final = "miles.backends.training_utils.weight_update.protocols.delta"
 _HEAD: Final = "lm_head.weight"
 
 Publish = Callable[[Publisher, Mapping[str, Any], int], object]
@@ -37,8 +43,17 @@ class Framework:
     gather_takes_args: bool
 
     def module(self, path: str) -> Any:
-        """Import a module of the Megatron backend."""
-        return importlib.import_module(f"{self.name}.backends.megatron_utils.{path}")
+        """Import a module of the Megatron backend. Return None if this release lacks it."""
+        return _optional(f"{self.name}.backends.megatron_utils.{path}")
+
+    def member(self, owner: Any, name: str) -> Any:
+        """Return a member of one of its modules or classes. Raises BadInputError."""
+        if not hasattr(owner, name):
+            raise BadInputError(
+                f"publish_from_shards does not know this release of {self.name}, which has no {name} where expected",
+                remedy="use the hook publish_weights",
+            )
+        return getattr(owner, name)
 
 
 def install(framework: Framework, args: Any, publish: Publish) -> None:
@@ -49,53 +64,124 @@ def install(framework: Framework, args: Any, publish: Publish) -> None:
             f"publish_from_shards replaces the delta updater of {framework.name}, which this run does not use",
             remedy=f"add --{key.replace('_', '-')} {value}",
         )
-    module = framework.module(f"update_weight.{framework.updater_module}")
-    original: Any = getattr(module, _CLASS, None)
-    if not hasattr(original, "_reload_engines"):
-        raise BadInputError(
-            f"this release of {framework.name} has no {_CLASS}._reload_engines", remedy="use the hook publish_weights"
-        )
+    protocols = _optional(_PROTOCOL_MODULE) if framework.name == "miles" else None
+    module = protocols or framework.module(f"update_weight.{framework.updater_module}")
+    original = framework.member(module, _CLASS)
+    for name in ("_reload_engines", "begin_sync" if protocols else "update_weights"):
+        framework.member(original, name)
+    methods = (_protocol_methods if protocols else _updater_methods)(framework, args, publish)
+    setattr(module, _CLASS, type("UpdateWeightFromShards", (original,), methods))
+
+
+def _updater_methods(framework: Framework, args: Any, publish: Publish) -> dict[str, Any]:
+    common = framework.module("update_weight.common")
+    parameters, gather = (framework.member(common, name) for name in ("named_params_and_buffers", "all_gather_param"))
+    gather = partial(gather, args) if framework.gather_takes_args else gather
+    to_hf = framework.member(framework.module("megatron_to_hf"), "convert_to_hf")
 
     def update_weights(updater: Any) -> None:
+        def convert(name: str, parameter: Any) -> Any:
+            return to_hf(updater.args, updater.model_name, name, gather(name, parameter), updater.quantization_config)
+
         if not hasattr(updater, "patchswarm"):
-            updater.patchswarm = _Shards(framework, updater)
+            updater.patchswarm = _Shards(updater.args, partial(parameters, updater.args, updater.model), convert)
         # The original's first call only reads --hf-checkpoint. This one publishes, as the other updaters do.
-        publisher = updater.patchswarm.publisher
-        publish(publisher, updater.patchswarm.read(), updater.weight_version + 1)
+        updater.patchswarm.publish(publish, updater, updater.weight_version + 1)
         updater.weight_version += 1
-        updater.update_weight_metrics = {
-            "perf/update_weights_density": publisher.last.changed_fraction,
-            "perf/update_weights_wire_bytes": publisher.last.patch_bytes,
-        }
-        updater._post_write_hook = None  # noqa: SLF001 - there is no folder for it
         updater._reload_engines()  # noqa: SLF001
 
-    setattr(module, _CLASS, type("UpdateWeightFromShards", (original,), {"update_weights": update_weights}))
+    return {"update_weights": update_weights}
+
+
+def _protocol_methods(framework: Framework, args: Any, publish: Publish) -> dict[str, Any]:
+    if getattr(args, "offload_train", False):
+        raise BadInputError(
+            "publish_from_shards reads the weights on the GPUs, which --offload-train has emptied by then",
+            remedy="use the hook publish_weights",
+        )
+    direct = framework.module("update_weight.hf_weight_iterator_direct")
+    names = "named_params_and_buffers", "all_gather_params_async", "convert_to_hf"
+    parameters, gather, to_hf = (framework.member(direct, name) for name in names)
+
+    def shards_of(iterator: Any) -> _Shards:
+        packed = [iterator.packed_weight_basenames] if hasattr(iterator, "packed_weight_basenames") else []
+
+        def convert(name: str, parameter: Any) -> Any:
+            (whole,) = _blocking(gather, iterator.args, [(SimpleNamespace(name=name), parameter)])
+            return to_hf(iterator.args, iterator.model_name, name, whole, iterator.quantization_config, *packed)
+
+        return _Shards(iterator.args, partial(parameters, iterator.args, iterator.model), convert)
+
+    def begin_sync(protocol: Any, weight_version: int, iter_buckets: Any) -> bool:
+        if not hasattr(protocol, "patchswarm"):
+            iterator = framework.member(iter_buckets.__self__, "_hf_weight_iterator")
+            iterator.iter_hf_weights = lambda *_, **__: iter(())  # or the updater would gather the model all the same
+            protocol.patchswarm = shards_of(iterator)
+        protocol.patchswarm.publish(publish, protocol, weight_version)
+        return True
+
+    return {
+        "begin_sync": begin_sync,
+        "after_base_weights": lambda _protocol: None,
+        "finalize": lambda protocol, weight_version: protocol._reload_engines(weight_version),  # noqa: SLF001
+    }
+
+
+def _blocking(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function with its background gathers in the foreground, where they can be traced."""
+    import torch.distributed as dist
+
+    real = dist.all_gather
+
+    def all_gather(*given: Any, **options: Any) -> SimpleNamespace:
+        real(*given, **options | {"async_op": False})
+        return SimpleNamespace(wait=lambda: True)
+
+    with replaced(dist, "all_gather", all_gather):
+        return function(*arguments)
+
+
+def _optional(name: str) -> Any:
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):  # the module exists, and lacks a dependency
+            raise
+        return None
 
 
 class _Shards:
     """One rank's publisher, and its view of the checkpoint."""
 
-    def __init__(self, framework: Framework, updater: Any) -> None:
+    def __init__(
+        self,
+        args: Any,
+        parameters: Callable[[], Iterable[tuple[str, Any]]],
+        convert_one: Callable[[str, Any], Iterable[tuple[str, Any]]],
+    ) -> None:
         from ..trainer.export.local_conversion import LocalConversion
 
-        args, common = updater.args, framework.module("update_weight.common")
         settings, base = settings_of(args), Path(args.hf_checkpoint)
         self.publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=base)
         is_tied = json.loads((base / "config.json").read_bytes()).get("tie_word_embeddings", False)
         self._is_tied = is_tied and not getattr(args, "untie_embeddings_and_output_weights", False)
-        self._parameters = partial(common.named_params_and_buffers, args, updater.model)
-        gather = partial(common.all_gather_param, args) if framework.gather_takes_args else common.all_gather_param
-        to_hf = partial(framework.module("megatron_to_hf").convert_to_hf, args, updater.model_name)
+        self._parameters = parameters
 
         def convert(parameters: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             for name, parameter in parameters.items():
-                yield from to_hf(name, gather(name, parameter), updater.quantization_config)
+                yield from convert_one(name, parameter)
 
         self._conversion = LocalConversion(convert)
 
-    def read(self) -> dict[str, Any]:
+    def publish(self, publish: Publish, updater: Any, number: int) -> None:
+        """Publish the live weights, and leave the updater ready for its calls to the engines."""
         shards = self._conversion.shards(dict(self._parameters()))
         if self._is_tied:  # the last pipeline stage has a copy of the embeddings
             shards.pop(_HEAD, None)
-        return shards
+        publish(self.publisher, shards, number)
+        assert self.publisher.last is not None
+        updater.update_weight_metrics = {
+            "perf/update_weights_density": self.publisher.last.changed_fraction,
+            "perf/update_weights_wire_bytes": self.publisher.last.patch_bytes,
+        }
+        updater._post_write_hook = None  # noqa: SLF001 - there is no folder for it

@@ -22,6 +22,9 @@ class Updater:
         self.args, self.model, self.model_name, self.quantization_config = args, model, "tiny", None
         self.weight_version, self.reloaded = 6, []
 
+    def update_weights(self):
+        raise AssertionError("this gathers the model")
+
     def _reload_engines(self):
         self.reloaded.append(self.weight_version)
 
@@ -66,3 +69,69 @@ def test_another_mode_or_an_unknown_updater_is_refused_at_the_start(head, framew
     module.UpdateWeightFromDiskDelta = object
     with pytest.raises(BadInputError, match="_reload_engines"):
         hook(args)
+
+
+class Protocol:
+    """The delta class of miles's later releases."""
+
+    def __init__(self):
+        self.reloaded = []
+
+    def begin_sync(self, *_):
+        raise AssertionError("this gathers the model")
+
+    send_bucket = after_base_weights = finalize = begin_sync
+
+    def _reload_engines(self, weight_version):
+        self.reloaded.append(weight_version)
+
+
+class WeightUpdater:
+    """It drives the protocol."""
+
+    def __init__(self, protocol, iterator):
+        self.protocol, self._hf_weight_iterator, self.weight_version = protocol, iterator, 6
+
+    def buckets(self):
+        return self._hf_weight_iterator.iter_hf_weights({}, materialize=True)
+
+    def update_weights(self):
+        if self.protocol.begin_sync(self.weight_version + 1, self.buckets):
+            self.weight_version += 1
+            for bucket in self.buckets():
+                self.protocol.send_bucket(bucket)
+            self.protocol.after_base_weights()
+            self.protocol.finalize(self.weight_version)
+
+
+@pytest.mark.parametrize("framework", ["miles"], indirect=True)
+@pytest.mark.parametrize("packed", [{}, {"packed_weight_basenames": {"layer"}}])
+def test_the_transfer_protocol_of_a_later_miles_publishes_without_a_gather(head, framework, monkeypatch, packed):
+    def convert_to_hf(_args, _model_name, name, tensor, _quantization, *more):
+        assert more == tuple(packed.values())
+        return [(name, tensor[:3])]
+
+    hook, args, _ = framework
+    module = SimpleNamespace(UpdateWeightFromDiskDelta=Protocol)
+    direct = SimpleNamespace(
+        named_params_and_buffers=lambda _, model: model.items(),
+        all_gather_params_async=lambda _, pairs: [tensor for info, tensor in pairs if info.name],
+        convert_to_hf=convert_to_hf,
+    )
+    monkeypatch.setitem(sys.modules, "miles.backends.training_utils.weight_update.protocols.delta", module)
+    monkeypatch.setitem(sys.modules, "miles.backends.megatron_utils.update_weight.hf_weight_iterator_direct", direct)
+    with pytest.raises(BadInputError, match="--offload-train"):
+        hook(Namespace(**vars(args), offload_train=True))
+    hook(args)
+    weight = torch.arange(8.0).reshape(4, 2)
+    iterator = SimpleNamespace(
+        args=args, model={"embed": weight}, model_name="tiny", quantization_config=None, **packed
+    )
+    iterator.iter_hf_weights = lambda *_, **__: [[("embed", weight)]]
+    updater = WeightUpdater(module.UpdateWeightFromDiskDelta(), iterator)
+    for _ in range(2):
+        weight += 1
+        updater.update_weights()
+        assert torch.equal(load_file(head.path() / "model.safetensors")["embed"], weight[:3].bfloat16())
+    assert (head.labels(), updater.protocol.reloaded) == (["weight_v000007", "weight_v000008"], [7, 8])
+    assert 0 < updater.protocol.update_weight_metrics["perf/update_weights_density"] <= 1
