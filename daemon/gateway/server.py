@@ -333,7 +333,8 @@ async def _leader(
     if config.wait_on_update_calls:
         app.middlewares.append(control.converge(right, saved, health_headers))
         tasks.create_task(control.run())
-        UpdateCalls(gate, followers, updater.limits, control, updater.delay).add_routes(app.router)
+        verifier = updater.verifier if engine.name == "sglang" and config.stream else None
+        UpdateCalls(gate, followers, updater.limits, control, updater.delay, verifier).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, updater)
 

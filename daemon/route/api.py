@@ -19,11 +19,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ...protocol.ids import Counter
-from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
+from ..gateway.drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.proxy.control_right import refuse_routers_guest
 from ..gateway.proxy.router_stop import SECRET_HEADER
 from ..gateway.proxy.update_calls import PREVIOUS_HEADER
+from ..gateway.proxy.weights_checker import WeightsCheckFailedError
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics
@@ -38,7 +39,7 @@ _BROADCASTS: Final = (
     *("/abort_request", "/abort_requests", "/inference/v1/abort_requests"),
     *("/flush_cache", "/start_profile", "/stop_profile"),
 )
-_CONTROL: Final = (*PAUSES, *RESUMES, *UPDATES, *_BROADCASTS)
+_CONTROL: Final = (*PAUSES, *RESUMES, *UPDATES, CHECKER, *_BROADCASTS)
 PATHS: Final = (
     *("/workers", "/list_workers", "/add_worker", "/remove_worker"),
     *("/get_server_info", "/v1/loads", "/metrics", "/engine_metrics"),
@@ -47,6 +48,7 @@ PATHS: Final = (
 """The paths that are served here, besides those below /workers/."""
 
 _WORKER_ID: Final = "patchswarm"
+_CHECK_FAILED: Final = WeightsCheckFailedError.status
 _VOTE_S: Final = 2.0
 """How long after the first acceptance of new credentials the other gateways may refuse them."""
 
@@ -125,6 +127,7 @@ class FleetApi:
         for paths, handler in (PAUSES + RESUMES, self._pause_or_resume), (UPDATES, self._update):
             for path in paths:
                 app.router.add_post(path, handler)
+        app.router.add_post(CHECKER, self._check_weights)
         for path in _BROADCASTS:
             app.router.add_route("*", path, self._broadcast)
         return app
@@ -206,6 +209,14 @@ class FleetApi:
 
     async def _broadcast(self, request: web.Request) -> web.Response:
         return (await self.fan_out.command(request)).response()
+
+    async def _check_weights(self, request: web.Request) -> web.Response:
+        """One engine with other weights fails the check. Those that cannot tell count neither way."""
+        replies = await self.fan_out.command(request)
+        if failed := {name: each for name, each in replies.refused.items() if each.status == _CHECK_FAILED}:
+            _log.warning("weights check failed", gateways=sorted(failed)[:10], passed=len(replies.accepted))
+            return replies.response(failed[min(failed)])
+        return replies.response()
 
     async def _pause_or_resume(self, request: web.Request) -> web.Response:
         replies = await self._pause.command(request, self._floor, pause=request.path in PAUSES)

@@ -120,10 +120,10 @@ class Replies:
     def _unauthorized(self) -> int:
         return sum(each.status == 401 for each in self.refused.values())
 
-    def response(self) -> web.Response:
-        """Pass on an acceptance if there is one, or else a refusal. Raises NoGatewayError."""
+    def response(self, reply: Reply | None = None) -> web.Response:
+        """Pass on `reply`, or an acceptance if there is one, or else a refusal. Raises NoGatewayError."""
         refusals = sorted(self.refused.values(), key=lambda each: each.status)  # the caller's own mistake comes first
-        reply = next(iter(self.accepted.values() or refusals), None)
+        reply = reply or next(iter(self.accepted.values() or refusals), None)
         if reply is None:
             raise NoGatewayError(f"none of {len(self.silent)} gateways answered {self.path}")
         response = reply.response()

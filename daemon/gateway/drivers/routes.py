@@ -44,6 +44,8 @@ PAUSES: Final = ("/pause_generation", "/pause")
 RESUMES: Final = ("/continue_generation", "/resume")
 UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
 """What trainers call on either engine. A gateway with `--update-calls wait` serves these three groups itself."""
+CHECKER: Final = "/weights_checker"
+"""Such a gateway also serves this route of SGLang."""
 _COMMON_PASSIVE: Final = """
     / /docs /docs/oauth2-redirect /redoc /openapi.json /health /health_generate /ready /ping /metrics /server_info
     /v1/models /tokenize /detokenize /v1/messages/count_tokens /start_profile /stop_profile

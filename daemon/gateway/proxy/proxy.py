@@ -26,7 +26,7 @@ from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
 from ..core.events import Cached
 from ..drivers.base import Engine, EngineError, member
-from ..drivers.routes import PAUSES, RESUMES, UPDATES, Kind
+from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES, Kind
 from ..errors import (
     EngineTimeoutError,
     EngineUnavailableError,
@@ -153,7 +153,7 @@ class Proxy:
         kind = self._engine.routes.kind(request.path)
         if kind is Kind.BLOCKED:
             why = f"{request.path[:200]} controls the engine: only the gateway may call it"
-            if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES):
+            if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES, CHECKER):
                 why += "; for slime, miles or prime-rl, start the gateway with --update-calls wait"
             raise RouteBlockedError(why)
         runs_model = kind in _RUNS_MODEL and not is_preflight(request)

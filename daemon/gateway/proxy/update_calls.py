@@ -18,13 +18,15 @@ from aiohttp import web
 from ...client.errors import LocalError
 from ..admission import AdmissionGate
 from ..drivers.limits import Limits
-from ..drivers.routes import PAUSES, RESUMES, UPDATES
+from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
+from ..update.checks.verifier import Verifier
 from ..update.follower import Follower
 from ..version_policy import Applied, Order
 from .generation_control import GenerationControl
 from .request_body import read_call
 from .trainer_numbers import PRIME, SLIME, step_of, trainer_number
+from .weights_checker import WeightsChecker
 
 PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
 """The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
@@ -59,7 +61,8 @@ class _Call(msgspec.Struct):
 class UpdateCalls:
     """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model.
 
-    Without `control`, a pause is only acknowledged. `delay` says what keeps the engine from its next version.
+    Without `control`, a pause is only acknowledged. `delay` says what keeps the engine from its next version. With a
+    `verifier`, SGLang's weights checker is answered too.
     """
 
     def __init__(
@@ -69,7 +72,9 @@ class UpdateCalls:
         timeout_s: float | Limits,
         control: GenerationControl | None = None,
         delay: Callable[[], str] = lambda: "",
+        verifier: Verifier | None = None,
     ) -> None:
+        self._checker = verifier and WeightsChecker(verifier, followers[""].target.stream, self._latest)
         self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
@@ -84,6 +89,8 @@ class UpdateCalls:
             router.add_post(path, self._update)
         router.add_get("/flush_cache", self._acknowledge)
         router.add_get("/get_weight_version", self._trainer_version)
+        if self._checker:
+            router.add_post(CHECKER, self._checker.handle)
 
     async def _acknowledge(self, _request: web.Request) -> web.Response:
         message = "nothing to do: the gateway pauses the engine and separates its caches at each update"
@@ -104,6 +111,8 @@ class UpdateCalls:
         follower = self._follower(call.lora_name)
         with self._control.trainer_waits() if self._control else contextlib.nullcontext():
             applied = await self._wait(follower, call.label, request.headers.get(PREVIOUS_HEADER, ""))
+        if self._checker:
+            self._checker.updated()
         served = {
             "asked": call.label,
             "stream": follower.target.stream,
@@ -120,7 +129,11 @@ class UpdateCalls:
             )
         return self._followers[adapter]
 
+    async def _latest(self) -> Applied:
+        return await self._wait(self._follower(""), "", "")
+
     async def _wait(self, follower: Follower, label: str, previous: str) -> Applied:
+        """Without a label, wait for the stream's latest version."""
         stream = follower.target.stream
         with contextlib.suppress(LocalError):  # the stream may not exist yet
             await follower.look()
@@ -132,6 +145,8 @@ class UpdateCalls:
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
+                    if applied and is_current and not label:
+                        return applied
                     if applied and is_current and self._answers(stream, label, previous, applied, latest):
                         self._answered[stream] = label, applied
                         return applied
@@ -139,7 +154,8 @@ class UpdateCalls:
                         raise GatewayStoppingError("the gateway is stopping")
                     await changed.wait()
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
-        late = f"{label[:80]!r} is not served after {timeout_s:.5g} s: the engine has {has}"
+        late = f"{repr(label[:80]) if label else 'the latest version'} is not served after {timeout_s:.5g} s"
+        late += f": the engine has {has}"
         if why := (self._gate.restarting and self._gate.blocked) or self._delay():
             raise UpdateTimeoutError(f"{late}; {why}", remedy="try again, or see patchswarm fleet")
         raise UpdateTimeoutError(late)

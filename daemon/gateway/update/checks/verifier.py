@@ -116,6 +116,17 @@ class Verifier:
         await self._doubt_check.repair()
         return number, replies
 
+    async def checksums(self, stream: str) -> tuple[int, list[dict[str, str]]]:
+        """Return the served version, and each worker's checksums of its tensors. Raises EngineUnavailableError."""
+        async with self._lock:
+            try:
+                version = self._applied(self._context.followers[stream]).version
+                if not self._gate.state.workers:
+                    raise _NotNowError(NO_PLUGIN)
+                return version, await self._loader.checksums()
+            except _FAILURES as error:
+                raise EngineUnavailableError(f"cannot take checksums: {error}") from None
+
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
         self.schedule.abandon()
         if self._uses_sums(follower):

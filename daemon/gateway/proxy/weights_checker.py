@@ -1,0 +1,124 @@
+"""Answer SGLang's /weights_checker, which slime and miles call for `--check-weight-update-equal`.
+
+The trainer has the engine copy its tensors, fill them with noise and, after the first update, compare them with the
+copy. That shows that the update gave back the same weights, and that it skipped no tensor. Here the copy is a checksum
+of each tensor, and no weights change: a verification pass shows instead that the engine holds the version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+from aiohttp import web
+
+from ....storage.checkpoint.lost_tensors import counted
+from ..errors import GatewayError, RouteBlockedError
+from ..update.checks.verifier import Verifier
+from ..version_policy import Applied
+from .request_body import read_call
+
+
+class WeightsCheckFailedError(GatewayError):
+    """The engine's weights are not those of the snapshot, or not those of its version."""
+
+    remedy = "if the fleet was not serving --hf-checkpoint when the trainer started, drop --check-weight-update-equal"
+    status = 422
+
+
+class NothingToCompareError(GatewayError):
+    """The gateway has no snapshot, or has seen no update since. Another of the fleet may have both."""
+
+    remedy = "take a snapshot, publish to this stream, and then compare"
+    status = 409
+
+
+class _Call(msgspec.Struct):
+    """`selector` is from miles's fork."""
+
+    action: str = "checksum"
+    selector: Literal["all", "target", "draft"] = "all"
+    skip_tensor_list: list[str] | None = None
+    allow_quant_error: bool = False
+
+    def covers(self, name: str) -> bool:
+        is_selected = self.selector == "all" or name.startswith("draft") == (self.selector == "draft")
+        return is_selected and not any(part in name for part in self.skip_tensor_list or ())
+
+
+@dataclass(slots=True)
+class _Snapshot:
+    version: int
+    checksums: dict[str, list[str]]
+    is_reset: bool = False
+    """The trainer takes the tensors for noise, and no update call has come since."""
+
+
+class WeightsChecker:
+    """Holds the last snapshot. `latest` waits until the engine serves the stream's latest version."""
+
+    def __init__(self, verifier: Verifier, stream: str, latest: Callable[[], Awaitable[Applied]]) -> None:
+        self._verifier, self._stream, self._latest = verifier, stream, latest
+        self._snapshot: _Snapshot | None = None
+
+    def updated(self) -> None:
+        """Note that an update call has been answered."""
+        if self._snapshot:
+            self._snapshot.is_reset = False
+
+    async def handle(self, request: web.Request) -> web.Response:
+        """Answer one call. Raises GatewayError."""
+        call = await read_call(request, _Call)
+        if call.action == "snapshot":
+            self._snapshot = None
+            await self._latest()
+            version, ranks = await self._verifier.checksums(self._stream)
+            self._snapshot = _Snapshot(version, _by_name(ranks))
+            message = f"took the checksums of version {version}"
+        elif call.action == "reset_tensors":
+            self._taken().is_reset = True
+            message = "no tensor was changed: the comparison verifies them against the version instead"
+        elif call.action == "compare":
+            message = await self._compare(call, self._taken())
+        else:
+            raise RouteBlockedError(
+                f"{request.path} allows snapshot, reset_tensors and compare, but not {call.action[:40]!r}",
+                remedy="get a gateway's checksums from POST /patchswarm/verify?checksums=true",
+            )
+        return web.json_response({"success": True, "message": message})
+
+    def _taken(self) -> _Snapshot:
+        if self._snapshot is None:
+            raise NothingToCompareError("this gateway has no snapshot of the weights")
+        return self._snapshot
+
+    async def _compare(self, call: _Call, snapshot: _Snapshot) -> str:
+        if (await self._latest()).version == snapshot.version and snapshot.is_reset:
+            raise NothingToCompareError("no update has come since reset_tensors")
+        if not (names := list(filter(call.covers, snapshot.checksums))):
+            raise NothingToCompareError("the check covers no tensor", remedy="change its selector or its skip list")
+        version, replies = await self._verifier.verify(self._stream, checksums=True)
+        self._snapshot = None
+        if wrong := [name for reply in replies for name in reply.mismatched]:
+            raise WeightsCheckFailedError(
+                f"tensor {wrong[0]!r} in the engine differed from version {version}",
+                remedy="the gateway reloads it; run 'patchswarm check' on this host",
+            )
+        found = _by_name(reply.checksums for reply in replies)
+        if changed := [name for name in names if found.get(name) != snapshot.checksums[name]]:
+            exact = ", and the comparison allows no quantization error" if call.allow_quant_error else ""
+            differences = counted(changed) + exact
+            raise WeightsCheckFailedError(
+                f"version {version} differs from the snapshot of version {snapshot.version} in {differences}"
+            )
+        return f"{len(names)} tensors of version {version} equal the snapshot of version {snapshot.version}"
+
+
+def _by_name(ranks: Iterable[dict[str, str]]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for rank in ranks:
+        for name, checksum in rank.items():
+            found.setdefault(name, []).append(checksum)
+    return {name: sorted(each) for name, each in found.items()}  # replicas answer in any order
