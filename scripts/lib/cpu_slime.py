@@ -9,27 +9,28 @@ schedules the ranks on its "GPU" resource, which is only a count.
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
+import atexit
 import importlib.util
 import os
 import runpy
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Final
 from unittest.mock import Mock
 
 import cpu_cuda
 import torch
 
-_PLACEHOLDERS: Final = cpu_cuda.placeholders("megatron", "miles", "sglang", "slime")
-
 
 def prepare() -> None:
     """Patch this process."""
-    _PLACEHOLDERS.__enter__()
+    placeholders = cpu_cuda.placeholders("megatron", "miles", "sglang", "slime")
+    placeholders.__enter__()
+    atexit.register(placeholders.__exit__, None, None, None)
     cpu_cuda.redirect()
     vars(torch.cuda).update(
         set_device=lambda _: None,
+        ipc_collect=lambda: None,
         get_device_properties=lambda *_: SimpleNamespace(name="CPU", major=9, minor=0, total_memory=1 << 40),
         mem_get_info=lambda *_: (1 << 40, 1 << 40),
     )

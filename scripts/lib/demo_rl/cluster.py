@@ -1,4 +1,4 @@
-"""Start the demo's processes: a head node, a router, and two rollout hosts with real engines, of which one only dials out."""
+"""Start the demo's processes: a head node, a router, and two hosts with real engines, of which one only dials out."""
 
 from __future__ import annotations
 
