@@ -538,7 +538,7 @@ ALIASES: Final = {
     "daemon.local.trainer.file_cast": _to("daemon.trainer.file_cast"),
     "daemon.local.trainer.file_filter": _to("daemon.trainer.file_filter", "daemon.compat.trainer"),
     "daemon.local.trainer.folder_history": _to("daemon.trainer.watch.folder_history"),
-    "daemon.local.trainer.fp8": _to("daemon.trainer.export.fp8", "daemon.compat.trainer"),
+    "daemon.local.trainer.fp8": _to("daemon.trainer.quantization.block_fp8", "daemon.compat.trainer"),
     "daemon.local.trainer.layout_check": _to("daemon.trainer.layout_check"),
     "daemon.local.trainer.model_export": _to("daemon.trainer.export.model_export"),
     "daemon.local.trainer.precision": _to("daemon.trainer.export.precision"),

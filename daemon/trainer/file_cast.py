@@ -13,10 +13,11 @@ from numpy.typing import NDArray
 
 from ...protocol.dtypes import FLOAT_BYTES, NUMPY
 from ...protocol.safetensors import LENGTH_BYTES, parse_header
-from ...protocol.wire.layout import Region, Role
+from ...protocol.wire.layout import Region
 from .export.precision import regions_in
 from .tensors.arrays import Cast, Spec, overflow
 from .tensors.shard_writer import File, header_bytes
+from .tensors.stored import stored_in
 
 _PIECE_BYTES: Final = 512 * 1024
 """Small enough for a piece's temporaries to stay in the CPU's cache."""
@@ -24,8 +25,15 @@ _PIECE_BYTES: Final = 512 * 1024
 
 def cast_specs(path: Path, cast: Cast) -> dict[str, Spec]:
     """Return a file's tensors as they are after `cast`, widest first. Raises BadInputError."""
-    specs = {region.name: _spec(region, cast) for region in regions_in(path) if region.role is Role.TENSOR}
+    specs = {name: cast_spec(name, each.spec, cast) for name, each in stored_in([path]).items()}
     return dict(sorted(specs.items(), key=lambda item: -item[1].width_bytes))
+
+
+def cast_spec(name: str, spec: Spec, cast: Cast) -> Spec:
+    """Return a saved tensor as it is after `cast`."""
+    if target := cast.target(name, spec.dtype, len(spec.shape)):
+        return Spec(target, spec.shape, prod(spec.shape) * FLOAT_BYTES[target], FLOAT_BYTES[target])
+    return spec
 
 
 def cast_file(source: Path, target: Path, specs: dict[str, Spec]) -> None:
@@ -55,13 +63,6 @@ def convert(data: bytes, source: str, target: str) -> NDArray[Any]:
     rounded: NDArray[Any] = ((bits + (0x7FFF + ((bits >> 16) & 1))) >> 16).astype("<u2")
     rounded[np.isnan(values)] = 0x7FC0
     return rounded
-
-
-def _spec(region: Region, cast: Cast) -> Spec:
-    count = prod(region.shape)
-    if target := cast.target(region.name, region.dtype, len(region.shape)):
-        return Spec(target, region.shape, count * FLOAT_BYTES[target], FLOAT_BYTES[target])
-    return Spec(region.dtype, region.shape, region.size, max(1, region.size // max(1, count)))
 
 
 def _pieces(stream: BinaryIO, region: Region, offset: int, dtype: str) -> Iterator[memoryview]:

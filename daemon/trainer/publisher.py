@@ -55,6 +55,7 @@ from .tensors.shard_writer import SHARD_BYTES, Writer, Written
 from .transport.channel import Channel, NoChannelError
 from .transport.direct import DirectCheckpoint
 
+_Name = str | os.PathLike[str]
 _Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
 Source = _Tensors | str | os.PathLike[str]
@@ -169,6 +170,7 @@ class Publisher:
         exclude: Sequence[str] = DEFAULT_EXCLUDES,
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
+        quantize_like: _Name | None = None,
     ) -> int:
         """Publish tensors or a checkpoint directory, and return the new version's number.
 
@@ -185,6 +187,8 @@ class Publisher:
             exclude: Globs of a directory's files to leave out. The default drops training state and duplicate weights.
             allow_incomplete: Publish even if shards are missing or tensors have lost their data.
             progress: Called while the daemon encodes.
+            quantize_like: The directory or cached model ID of the quantized checkpoint that the engines serve. The
+                version gets its format, dtypes and configuration.
 
         Raises:
             BadTensorError: A value is not a whole tensor of a safetensors dtype, or does not fit `dtype`.
@@ -196,12 +200,12 @@ class Publisher:
         if isinstance(source, str | os.PathLike):
             latest = self._known() if is_auto(dtype) else None
             request = _Request(label, latest, dtype, base=base, progress=progress, allow_incomplete=allow_incomplete)
-            saved = self._saved(Path(source), request, exclude, keep)
+            saved = self._saved(Path(source), request, exclude, keep, quantize_like)
             return self._record(saved.publish(lambda path: self._send(path, request), base=base))
         request = _Request(
             label, self._known(), dtype, layout_change, base, progress, allow_incomplete=allow_incomplete
         )
-        described = _described(source, self._cast(request, keep))
+        described = self._plan(source, request, keep, quantize_like)
         if isinstance(described, Export):
             return self._record(self._publish_export(described, request))
         return self._record(self._take(self._stage(described, request), request)())
@@ -221,6 +225,7 @@ class Publisher:
         timeout_s: float = RANKS_TIMEOUT_S,
         progress: Callable[[PublishProgress], None] | None = None,
         gather: bool = False,
+        quantize_like: _Name | None = None,
     ) -> int:
         """Publish the checkpoint that `model.save_pretrained` would write, and return the new version's number.
 
@@ -232,13 +237,20 @@ class Publisher:
         tensors, in which a `Shard` or a list of them stands for a part of a tensor. `gather` sends a sharded model to
         one rank on the head for an ordinary publish, after which a saved checkpoint is a small patch.
 
-        `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
-        published as FP8 with one scale per square block of that side. A base in this format decides which layers.
-        `fp8_power_of_two` makes the scales powers of two, which engines with DeepGEMM need for deltas. See `publish`
+        `tokenizer` (or a processor) replaces the base checkpoint's. Without a quantized checkpoint for `quantize_like`,
+        `fp8_block`, usually 128, publishes linear layers as FP8 with one scale per square block of that side.
+        `fp8_power_of_two` makes such scales powers of two, which engines with DeepGEMM need for deltas. See `publish`
         for the rest, and for errors.
         """
         export = self._planner(
-            model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
+            model,
+            tokenizer=tokenizer,
+            dtype=dtype,
+            keep=keep,
+            fp8_block=fp8_block,
+            fp8_power_of_two=fp8_power_of_two,
+            layout_change=layout_change,
+            quantize_like=quantize_like,
         )
         with self._counting(model, label):
             _check_timeout(timeout_s)
@@ -267,6 +279,7 @@ class Publisher:
         layout_change: bool = False,
         exclude: Sequence[str] = DEFAULT_EXCLUDES,
         allow_incomplete: bool = False,
+        quantize_like: _Name | None = None,
     ) -> Future[int]:
         """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
 
@@ -276,9 +289,9 @@ class Publisher:
         self.flush()
         request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
-            snapshot = self._saved(Path(source), request, exclude, keep).prepared(copy=True)
+            snapshot = self._saved(Path(source), request, exclude, keep, quantize_like).prepared(copy=True)
         else:
-            snapshot = self._stage(_described(source, self._cast(request, keep)), request)
+            snapshot = self._stage(self._plan(source, request, keep, quantize_like), request)
         return self._start(self._take(snapshot, request), label)
 
     def publish_model_async(
@@ -294,6 +307,7 @@ class Publisher:
         layout_change: bool = False,
         allow_incomplete: bool = False,
         timeout_s: float = RANKS_TIMEOUT_S,
+        quantize_like: _Name | None = None,
     ) -> Future[int] | None:
         """Do `publish_model` in the background, as `publish_async` does.
 
@@ -301,7 +315,14 @@ class Publisher:
         the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
         """
         plan = self._planner(
-            model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
+            model,
+            tokenizer=tokenizer,
+            dtype=dtype,
+            keep=keep,
+            fp8_block=fp8_block,
+            fp8_power_of_two=fp8_power_of_two,
+            layout_change=layout_change,
+            quantize_like=quantize_like,
         )
         with self._counting(model, label):
             _check_timeout(timeout_s)
@@ -442,27 +463,20 @@ class Publisher:
             return contextlib.nullcontext()
         return calls_of(collective.distributed(), self.stream).counting(label, partial(fingerprint, model))
 
-    def _planner(
-        self,
-        model: Any,
-        tokenizer: Any,
-        dtype: Any,
-        keep: Sequence[str],
-        fp8_block: int | None,
-        *,
-        fp8_power_of_two: bool,
-        layout_change: bool,
-    ) -> Callable[[Known | None], Export]:
-        return lambda latest: self._exporter.export(
-            model,
-            tokenizer=tokenizer,
-            dtype=dtype,
-            keep=keep,
-            fp8_block=fp8_block,
-            fp8_power_of_two=fp8_power_of_two,
-            latest=latest,
-            layout_change=layout_change,
-        )
+    def _planner(self, model: Any, **options: Any) -> Callable[[Known | None], Export]:
+        return lambda latest: self._exporter.export(model, latest=latest, **options)
+
+    def _plan(
+        self, source: _Tensors, request: _Request, keep: Sequence[str], quantize_like: _Name | None
+    ) -> Export | _Pairs:
+        if quantize_like is None:
+            return _described(source, self._cast(request, keep))
+        reference = self._exporter.reference(quantize_like)
+        described = _described(source, reference.cast(request.dtype, keep))
+        if not isinstance(described, Export):
+            raise BadTensorError("quantize_like cannot quantize the tensors of an iterator", remedy="pass a mapping")
+        files = reference.side_files(self._base_files(described.specs, request))
+        return reference.applied_to(replace(described, side_files=files))
 
     def _begin_distributed(
         self,
@@ -583,12 +597,15 @@ class Publisher:
 
     # -- staging ---------------------------------------------------------------------------------------------
 
-    def _saved(self, path: Path, request: _Request, exclude: Sequence[str], keep: Sequence[str]) -> SavedCheckpoint:
+    def _saved(
+        self, path: Path, request: _Request, exclude: Sequence[str], keep: Sequence[str], quantize_like: _Name | None
+    ) -> SavedCheckpoint:
         if is_delta(path):
             raise BadInputError(f"{path} is a slime delta, not a checkpoint: use 'patchswarm publish --slime-delta'")
         served = self._served(request)
         saved = SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
-        return replace(saved, widens=may_widen(served, request.latest))
+        reference = None if quantize_like is None else self._exporter.reference(quantize_like)
+        return replace(saved, widens=may_widen(served, request.latest), reference=reference)
 
     @contextlib.contextmanager
     def _stage(
@@ -658,6 +675,8 @@ class Publisher:
 
     def _warnings(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> list[str]:
         warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
+        if export and export.quantization and export.quantization.has_reference:  # that decides what a version has
+            return [*export.warnings, *export.departures()]
         omitted = export.omitted if export else ()
         absent = [name for name in self._exporter.base().paths if name not in specs and name not in omitted]
         if export and export.quantization:  # its configuration says which weights have no scales
@@ -669,10 +688,10 @@ class Publisher:
     def _check(self, specs: Mapping[str, Spec], request: _Request, export: Export | None = None) -> None:
         if not specs:
             raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
-        fp8 = export.quantization if export else None
-        if fp8 and (absent := sorted(fp8.names - fp8.optional - specs.keys())):
+        quantizer = export.quantization if export else None
+        if quantizer and (absent := sorted(quantizer.required - specs.keys())):
             raise BadTensorError(
-                f"fp8_block lacks {counted(absent)} of the layers that the configuration describes",
+                f"{quantizer.option} lacks {counted(absent)} of the layers that the configuration describes",
                 remedy="pass every layer on some rank, under its name in the checkpoint",
             )
         latest, omitted = request.latest, export.omitted if export else ()

@@ -1,4 +1,4 @@
-"""Prepare a saved checkpoint for the daemon: drop excluded files, cast weights, and copy what it cannot read."""
+"""Prepare a saved checkpoint for the daemon: drop excluded files, convert weights, and copy what it cannot read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -25,6 +25,9 @@ from .export.side_files import CONFIG, edited_config
 from .file_filter import INDEX_SUFFIX, chosen_files, copy_side_files, files_below, link_side_files
 from .layout_check import Known, known_of, last_layout
 from .tensors.arrays import Cast, Spec
+
+if TYPE_CHECKING:
+    from .quantization.reference import Reference
 
 
 @dataclass(frozen=True)
@@ -55,6 +58,8 @@ class SavedCheckpoint:
     """A checkpoint whose configuration and tokenizer are added where the directory lacks them."""
     widens: bool = True
     """See `precision.may_widen`."""
+    reference: Reference | None = None
+    """The quantized checkpoint whose format the version gets. It replaces `served`."""
 
     def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
         """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
@@ -86,7 +91,7 @@ class SavedCheckpoint:
         With `copy`, the result does not depend on the original files. Raises BadInputError or StagingError.
         """
         directory = Path(os.path.abspath(self.directory))  # noqa: PTH100 -- keeps symlinks as given
-        if not (self.exclude or self.dtype is not None or self.served or self.side_files or copy):
+        if not (self.exclude or self.dtype is not None or self.served or self.side_files or self.reference or copy):
             yield Prepared(directory)
             return
         paths = files_below(directory)
@@ -95,7 +100,7 @@ class SavedCheckpoint:
             raise BadInputError(f"every file in {directory} is excluded", remedy="check the exclusion patterns")
         stamps = _stamps(directory, chosen)
         specs, recast, warnings = self._plan(directory, chosen)
-        if len(chosen) == len(paths) and not (recast or copy or self.side_files):
+        if len(chosen) == len(paths) and not (recast or copy or self.side_files or self.reference):
             yield Prepared(directory, warnings)
             return
         if base:
@@ -107,12 +112,23 @@ class SavedCheckpoint:
             files = folder / "files"
             with staging.reporting(root):
                 files.mkdir()
+                if self.reference is not None:
+                    from .quantization.saved import write_quantized  # imports torch
+
+                    chosen, departures = write_quantized(
+                        self.reference, directory, chosen, files, self.dtype, self.keep
+                    )
+                    warnings += departures
                 for path in chosen:
                     (files / path).parent.mkdir(parents=True, exist_ok=True)
                     if not (recast and _rewrite(directory, files, path, specs, recast)):
                         (shutil.copyfile if copy else os.symlink)(directory / path, files / path)
                 if self.side_files:
                     (copy_side_files if copy else link_side_files)(self.side_files, files)
+                for path, data in self.reference.files.items() if self.reference else ():
+                    if not os.path.lexists(files / path):
+                        (files / path).parent.mkdir(parents=True, exist_ok=True)
+                        (files / path).write_bytes(data)
                 staging.share_with_group(files)
             if _stamps(directory, chosen_files(files_below(directory), self.exclude, duplicates=base)) != stamps:
                 raise BadSourceError(f"{directory} changed while it was read")
@@ -126,7 +142,7 @@ class SavedCheckpoint:
 
     def _plan(self, directory: Path, paths: Sequence[str]) -> tuple[dict[str, dict[str, Spec]], set[str], list[str]]:
         """Return the tensors of each safetensors file after the cast, the files that it changes, and warnings."""
-        if self.dtype is None and not self.served:
+        if self.reference or (self.dtype is None and not self.served):
             return {}, set(), []
         from .file_cast import cast_specs  # imports numpy
 

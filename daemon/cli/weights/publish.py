@@ -25,6 +25,7 @@ from . import publish_options
 @publish_options.weights_only
 @publish_options.dtype
 @publish_options.keep
+@publish_options.quantize_like
 @publish_options.allow_incomplete
 @options.staging
 @click.option("--quiet", "-q", is_flag=True, help="Print only the version number.")
@@ -44,6 +45,7 @@ def publish(
     weights_only: bool,
     dtype: str | None,
     keep: tuple[str, ...],
+    quantize_like: str | None,
     allow_incomplete: bool,
     staging: Path | None,
     quiet: bool,
@@ -60,7 +62,9 @@ def publish(
     from ...trainer.file_filter import DEFAULT_EXCLUDES
     from ...trainer.saved import SavedCheckpoint
 
-    client = client_of(home, socket)
+    if slime_delta and quantize_like is not None:
+        raise click.UsageError("--quantize-like needs a whole checkpoint, so it cannot be used with --slime-delta")
+    client, reference = client_of(home, socket), publish_options.reference(quantize_like)
     with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
         if slime_delta:
             from ...trainer.slime.reader import applied
@@ -87,7 +91,7 @@ def publish(
             )
 
         excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude
-        saved = SavedCheckpoint(directory, client, stream, staging, excluded)
+        saved = SavedCheckpoint(directory, client, stream, staging, excluded, reference=reference)
         result = saved.with_dtype(dtype, keep).publish(send, base=base)
     for warning in () if as_json else result.warnings:
         click.echo(f"warning: {console.printable(warning)}", err=True)

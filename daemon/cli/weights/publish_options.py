@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
+
+if TYPE_CHECKING:
+    from ...trainer.quantization.reference import Reference
 
 weights_only = click.option(
     "--weights-only",
@@ -19,3 +24,17 @@ dtype = click.option(
     help="Cast float tensors to bfloat16, float16 or float32. 'auto' uses each tensor's dtype in the latest version.",
 )
 keep = click.option("--keep", multiple=True, metavar="GLOB", help="Tensors that --dtype does not cast; repeatable.")
+quantize_like = click.option(
+    "--quantize-like",
+    metavar="DIR",
+    help="The quantized checkpoint that the engines serve. The version is quantized to its format, on the CPU.",
+)
+
+
+def reference(name: str | None) -> Reference | None:
+    """Read the checkpoint that --quantize-like names, if any. Raises BadInputError."""
+    if name is None:
+        return None
+    from ...trainer.export.model_export import open_reference
+
+    return open_reference(name)

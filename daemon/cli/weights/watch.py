@@ -66,6 +66,7 @@ if TYPE_CHECKING:
 @publish_options.weights_only
 @publish_options.dtype
 @publish_options.keep
+@publish_options.quantize_like
 @publish_options.allow_incomplete
 @click.option(
     "--acknowledge", is_flag=True, help="Write prime-rl's .receiver_ready, for runs without its orchestrator."
@@ -79,6 +80,7 @@ def watch(
     directory: Path,
     exclude: tuple[str, ...],
     weights_only: bool,
+    quantize_like: str | None,
     state: Path | None,
     staging: Path | None,
     as_json: bool,
@@ -101,6 +103,7 @@ def watch(
         directory=directory.absolute(),
         exclude=(*DEFAULT_EXCLUDES, *exclude) if weights_only or not exclude else exclude,
         staging=staging,
+        reference=publish_options.reference(quantize_like),
         **given,
     )
     socket = socket_of(home, socket)

@@ -22,10 +22,11 @@ from ....protocol.dtypes import TORCH
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..layout_check import Known
+from ..quantization.block_fp8 import dequantize
 from ..tensors.arrays import planned_spec
 from ..tensors.description import SCALE, Export, Group
 from .conversion import checkpoint_groups
-from .fp8 import ENCODER, dequantize
+from .layers import ENCODER
 
 _TORCH: Final = {short: getattr(torch, name) for short, name in TORCH.items() if hasattr(torch, name)}
 

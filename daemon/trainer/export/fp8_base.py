@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import fnmatch
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..layout_check import Known
+from ..quantization.block_fp8 import FP8
 from ..tensors.arrays import Spec
+from ..tensors.boxes import Box
 from ..tensors.description import SCALE
-from .fp8 import FP8, Choice, grid_of
-
-_LAYER: Final = re.compile(r"\.([0-9]+)\.")
+from .fp8 import Choice
+from .layers import LAYER, is_draft
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,8 @@ class Fp8Base:
 
         def has_blocks(name: str) -> bool:
             dtype, shape = tensors.get(name, ("", ()))
-            return dtype == FP8 and len(shape) == 2 and tensors[name + SCALE][1] == grid_of(shape, block)
+            is_matrix = dtype == FP8 and len(shape) == 2
+            return is_matrix and tensors[name + SCALE][1] == Box.whole(shape).blocks((block, block)).shape
 
         if found != ("fp8", [block, block], "dynamic") or not names or not all(map(has_blocks, names)):
             return None
@@ -60,7 +61,7 @@ class Fp8Base:
 
     def describes(self, specs: Mapping[str, Spec]) -> bool:
         """Return whether a whole model has the base's layers, under the base's names."""
-        matrices = (name for name, spec in specs.items() if len(spec.shape) >= 2 and _LAYER.search(name))
+        matrices = (name for name, spec in specs.items() if len(spec.shape) >= 2 and LAYER.search(name))
         return self.names - self.draft_layers() <= specs.keys() and all(name in self.tensors for name in matrices)
 
     def choice(self, block: int, carried: Mapping[str, Spec], *, power_of_two: bool) -> Choice:
@@ -78,10 +79,4 @@ class Fp8Base:
 
     def draft_layers(self) -> frozenset[str]:
         """Return the weights for multi-token prediction, which a trainer need not have."""
-        layers = (self.config.get("text_config") or self.config).get("num_hidden_layers")
-
-        def is_draft(name: str) -> bool:
-            number = _LAYER.search(name)
-            return "mtp" in name or bool(number and layers and int(number[1]) >= layers)
-
-        return frozenset(filter(is_draft, self.names))
+        return frozenset(name for name in self.names if is_draft(name, self.config))

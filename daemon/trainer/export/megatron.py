@@ -146,7 +146,7 @@ def check_against_base(shards: Mapping[str, Any], base: Known, *, stays_quantize
         if stays_quantized and is_plain and dtype not in FLOAT_BYTES:
             raise BadTensorError(
                 f"the base checkpoint is quantized, but megatron-bridge gives tensor {name!r} in {tensor.dtype}",
-                remedy="pass fp8_block, or an unquantized checkpoint as side_files",
+                remedy="pass it as quantize_like too, or an unquantized checkpoint as side_files",
             )
         if is_plain and dtype in (*FLOAT_BYTES, "F8_E4M3") and tuple(shape) != tuple(expected):
             raise BadTensorError(

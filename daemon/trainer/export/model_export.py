@@ -7,46 +7,35 @@ a model that already uses them.
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ....storage.checkpoint.file_kinds import is_index, is_weights
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
-from ..ranks import INDEX_NAME
 from ..tensors.arrays import DTYPES, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards
 from . import adapters, chat_templates, side_files
+from .base import Base, read_base
 from .megatron import MegatronModel, base_directory, check_against_base, chunks_of, open_bridge
-from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout, tensors_in, tensors_of
+from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout
 
 if TYPE_CHECKING:
+    from ..quantization.reference import Reference
     from .carried import Carried
     from .fp8 import Choice
     from .fp8_base import Fp8Base
 
 _TOKENIZER: Final = "tokenizer.json"
-
-
-@dataclass(frozen=True)
-class Base:
-    """The side files and tensor descriptions of the checkpoint that a model was loaded from."""
-
-    tensors: Known
-    files: Mapping[str, bytes]
-    paths: Mapping[str, Path] = field(default_factory=dict)
-    """The file of each tensor that engines load."""
-    left_out: Sequence[str] = ()
-    """Files that may belong to the model, but that a version does not get."""
 
 
 class ModelExporter:
@@ -64,21 +53,22 @@ class ModelExporter:
         self._choice: tuple[object, Choice] | None = None
         self._fp8_base: tuple[int, Fp8Base | None] | None = None
         self._megatron: tuple[object, MegatronModel] | None = None
+        self._reference: tuple[object, Reference] | None = None
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
         name = str(self._given) if self._given else getattr(getattr(model, "config", None), "name_or_path", "")
         if self._base is None or (name and self._base[0] != name):
             directory = self._given or side_files.base_directory(model)
-            try:
-                self._base = name, _read_base(directory, everything=self._given is not None)
-            except OSError as error:
-                raise BadInputError(
-                    f"cannot read {error.filename}: {error.strerror}",
-                    remedy="check the base checkpoint's path and permissions",
-                ) from None
+            self._base = name, read_base(directory, everything=self._given is not None)
             self._tokenizer = self._carried = self._choice = self._fp8_base = None
         return self._base[1]
+
+    def reference(self, name: str | os.PathLike[str], *, power_of_two: bool = False) -> Reference:
+        """Return the checkpoint that `quantize_like` names, which is read once. Raises BadInputError."""
+        if self._reference is None or self._reference[0] != (name, power_of_two):
+            self._reference = (name, power_of_two), open_reference(name, power_of_two=power_of_two)
+        return self._reference[1]
 
     def export(
         self,
@@ -91,18 +81,23 @@ class ModelExporter:
         fp8_power_of_two: bool = False,
         latest: Known | None = None,
         layout_change: bool = False,
+        quantize_like: str | os.PathLike[str] | None = None,
     ) -> Export:
         """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
 
         Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
         """
+        if quantize_like is not None and fp8_block is not None:
+            raise BadInputError("quantize_like and fp8_block both choose a format", remedy="leave fp8_block out")
         if isinstance(model, MegatronModel) or chunks_of(model):
-            model = self._megatron_shards(model, quantizes=fp8_block is not None)
+            model = self._megatron_shards(model, quantizes=fp8_block is not None or quantize_like is not None)
         model, state = (None, with_shards(model)) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
         base = self.base(model)
         adapter = adapters.active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)
-        if fp8_power_of_two and fp8_block is None:
+        if quantize_like is not None and adapter is not None:
+            raise BadInputError("quantize_like cannot quantize an adapter", remedy="publish the merged model")
+        if fp8_power_of_two and fp8_block is None and quantize_like is None:
             raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
         if fp8_block is not None and not pretrained and (model is not None or side_files.CONFIG not in base.files):
             raise BadInputError(
@@ -119,6 +114,13 @@ class ModelExporter:
             state = adapters.without_wrappers(state)
             state, aliases = _without_ties(model, adapters.merged_state(model, state) if merged else state)
         _check_values(state)
+        if quantize_like is not None:
+            reference = self.reference(quantize_like, power_of_two=fp8_power_of_two)
+            reference.cast(dtype, keep)  # refuses what contradicts the reference
+            state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
+            export = _planned(model if pretrained else None, state, "auto", keep, reference.served, widens=True)
+            files = self._with_tokenizer(Base({}, reference.side_files(base.files if self._given else {})), tokenizer)
+            return reference.applied_to(replace(export, side_files=files), may_tie=not pretrained)
         served = served_layout(base.tensors, latest)
         plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
         export = plan(model if pretrained else None, state)
@@ -225,7 +227,8 @@ class ModelExporter:
         if tokenizer is None:
             return dict(base.files)
         inner = getattr(tokenizer, "tokenizer", tokenizer)  # a processor wraps one
-        key = id(tokenizer), repr(inner), [repr(getattr(each, "chat_template", None)) for each in (tokenizer, inner)]
+        templates = [repr(getattr(each, "chat_template", None)) for each in (tokenizer, inner)]
+        key = id(tokenizer), repr(inner), templates, base.files
         if self._tokenizer is None or self._tokenizer[0] != key:
             self._tokenizer = key, side_files.with_tokenizer(base.files, tokenizer)
         return dict(self._tokenizer[1])
@@ -242,19 +245,15 @@ class ModelExporter:
         return [] if ours == theirs else [f"{problem}: start engines with the new tokenizer"]
 
 
-def _read_base(directory: Path | None, *, everything: bool) -> Base:
-    if directory is None:
-        return Base({}, {})
-    files = side_files.inherited_files(directory, everything=everything)
-    side_files.check_files(files, directory)
-    others = [path for path in side_files.model_files(directory) if path not in files and not is_index(path)]
-    shards = [path for path in others if path.endswith(".safetensors") and "/" not in path]
-    if (directory / INDEX_NAME).is_file() and "model.safetensors" not in shards:
-        listed = (directory / INDEX_NAME).read_text(encoding="utf-8", errors="replace")
-        shards = [path for path in shards if path in listed]
-    paths = {name: directory / path for path in shards for name in tensors_of(directory / path)}
-    loaded = shards or [path for path in others if is_weights(path) and path.startswith("pytorch_model")]
-    return Base(tensors_in(directory), files, paths, [path for path in others if path not in loaded])
+def open_reference(name: str | os.PathLike[str], *, power_of_two: bool = False) -> Reference:
+    """Read the checkpoint that `quantize_like` names. Raises BadInputError, also if torch is not installed."""
+    try:
+        from ..quantization.reference import Reference
+    except ModuleNotFoundError as error:
+        raise BadInputError(
+            f"quantizing needs {error.name}", remedy="install patchswarm[quantize] where the weights are published"
+        ) from None
+    return Reference(name, power_of_two=power_of_two)
 
 
 def _file_warnings(base: Base, files: Mapping[str, bytes]) -> list[str]:

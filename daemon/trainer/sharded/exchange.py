@@ -1,7 +1,7 @@
 """Carry out a rank's schedule: read its boxes, swap them with other ranks, and yield the pieces that it supplies.
 
 Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a border between two boxes
-cuts an FP8 block, the ranks swap only their largest magnitudes in that block.
+cuts a quantized block, the ranks swap only their largest magnitudes in that block.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import contextlib
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
+from math import prod
 from typing import Any, Final
 
 import numpy as np
@@ -17,9 +18,10 @@ from numpy.typing import NDArray
 
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....protocol.sharding.records import padded
+from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Raw, Reader, Spec
 from ..tensors.boxes import Box
-from ..tensors.description import SCALE, Export
+from ..tensors.description import Export
 from .assignment import Piece
 from .group import PeerFailedError, RankGroup
 from .parts import INPUT, Parts, cut_from
@@ -55,6 +57,7 @@ def inventory_of(export: Export, parts: Parts) -> Inventory:
         {tuple(group.outputs): tuple(name + INPUT for name in group.inputs) for group in parts.conversions.values()},
         parts.is_sharded,
         on_device=any(not getattr(each, "is_cpu", True) for boxes in parts.boxes.values() for each in boxes.values()),
+        dropped=export.dropped,
     )
 
 
@@ -86,7 +89,7 @@ class Exchange:
         self._values = {
             cut: cut_from(parts.boxes[cut.name], cut.box) for cut in schedule.reads if cut.name in parts.boxes
         }
-        self._gains: dict[Cut, Any] = {}
+        self._factors: dict[Cut, Any] = {}
         self._outbox, self._inbox, self._slab, self._download = Buffer(), Buffer(), Buffer(), Buffer()
         self._failure: Exception | None = None
         self._rounds: Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]] = iter(())
@@ -97,19 +100,51 @@ class Exchange:
         tasks = (task for each in self._schedule.rounds for task in each.tasks)
         return [piece for task in tasks for piece in task.pieces]
 
+    def global_exponents(self) -> dict[str, int]:
+        """Return `Quantizer.exponents_for` this rank's cuts, and for the outputs of the conversions that it makes."""
+        assert self._quantization is not None
+        names, rounds = self._parts.weights, self._swap_rounds(only_conversions=True)
+
+        def parts() -> Iterator[tuple[str, Any]]:
+            yield from ((names[cut.name], value) for cut, value in self._values.items() if cut.name in names)
+            for tasks, received in rounds:
+                self._raise_failure()
+                for task in (each for each in tasks if each.converts and each.needs):
+                    yield from self._parts.sources[task.pieces[0].name].convert(self._inputs(task, received))
+
+        exponents: dict[str, int] = {}
+        with self._noting_failure():
+            exponents = self._quantization.exponents_for(parts())
+        for _ in rounds:
+            pass
+        self._raise_failure()
+        return exponents
+
+    def fit(self, exponents: Mapping[str, int]) -> None:
+        """Quantize with the global scales on which all ranks have agreed."""
+        assert self._quantization is not None
+        self._quantization.fit(exponents)
+        for name in self._parts.weights.values() if exponents else ():
+            for key, tensor in self._quantization.small_tensors(name).items():
+                if (cut := Cut(key, Box.whole(tensor.shape or (1,)))) in self._values:
+                    self._values[cut] = tensor.reshape(cut.box.shape)
+
     def copy_into(self, buffer: Buffer, *, quantize: bool) -> None:
         """Copy every cut that this rank's schedule reads to host memory. The trainer may then change its tensors."""
         if quantize:
-            self._find_gains()
+            self._find_scales()
             self._raise_failure()
         specs, cuts = self._schedule.specs if quantize else self._parts.specs, list(self._values)
-        outs = _messages(buffer, {0: _sizes(cuts, specs)})[1][0]
+        shapes = [cut.box.shape if quantize else self._values[cut].shape for cut in cuts]
+        sizes = [prod(shape) * specs[cut.name].width_bytes for cut, shape in zip(cuts, shapes, strict=True)]
+        outs = _messages(buffer, {0: sizes})[1][0]
         with self._reader.batch():
             for cut, out in zip(cuts, outs, strict=True):
                 _read(self._reader, cut.name, self._value(cut), specs[cut.name], out)
-        self._values = {cut: _tensor(out, specs[cut.name], cut.box.shape) for cut, out in zip(cuts, outs, strict=True)}
+        copies = zip(cuts, outs, shapes, strict=True)
+        self._values = {cut: _tensor(out, specs[cut.name], shape) for cut, out, shape in copies}
         if quantize:
-            self._quantization, self._gains = None, {}
+            self._quantization, self._factors = None, {}
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -118,7 +153,7 @@ class Exchange:
         If the block fails or stops early, the remaining rounds still run, so that no other rank hangs.
         """
         self._failure, self._rounds = None, self._swap_rounds()
-        self._find_gains()
+        self._find_scales()
         with self._noting_failure():
             yield
         for _ in self._rounds:
@@ -161,14 +196,19 @@ class Exchange:
             data = self._joined(cut, sources, received, self._slab)
             yield task.pieces[0], Raw(specs[cut.name].dtype, cut.box.shape, data)
             return
-        group, inputs = self._parts.conversions[task.pieces[0].name], {}
+        outputs = self._parts.conversions[task.pieces[0].name].convert(self._inputs(task, received))
+        yield from zip(task.pieces, (tensor for _, tensor in outputs), strict=True)
+
+    def _inputs(self, task: Task, received: Mapping[Cut, _Bytes]) -> dict[str, Any]:
+        """Return the whole inputs of a conversion."""
+        specs, group, inputs = self._schedule.specs, self._parts.conversions[task.pieces[0].name], {}
         is_here = all(sources == [(self._group.rank, cut.box)] for cut, sources in task.needs.items())
         for (name, live), (cut, sources) in zip(group.inputs.items(), task.needs.items(), strict=True):
             if is_here:
                 inputs[name] = self._values[cut].reshape(live.shape)
             else:
                 inputs[name] = _tensor(self._joined(cut, sources, received, Buffer()), specs[cut.name], live.shape)
-        yield from zip(task.pieces, (tensor for _, tensor in group.convert(inputs)), strict=True)
+        return inputs
 
     def _joined(
         self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes], buffer: Buffer
@@ -187,46 +227,54 @@ class Exchange:
         return data
 
     def _value(self, cut: Cut) -> Any:
-        """Return this rank's slice of a tensor, as FP8 if the plan quantizes it."""
-        if cut not in self._gains:
+        """Return this rank's slice of a tensor, quantized if the plan says so."""
+        if cut not in self._factors:
             return self._values[cut]
-        from ..export import fp8
-
         assert self._quantization is not None
-        dtype = self._parts.specs[cut.name].dtype
-        return fp8.quantize_part(self._values[cut], cut.box, self._quantization.block, dtype, self._gains[cut])
+        return self._quantization.values(*self._unquantized(cut), self._factors[cut])
+
+    def _unquantized(self, cut: Cut) -> tuple[str, Any, Box]:
+        """Return the name, the values and the box that a cut of a quantized weight has before quantization."""
+        return self._parts.weights[cut.name], self._values[cut].flatten(1), self._weight(cut).unpacked(cut.box)
+
+    def _weight(self, cut: Cut) -> Weight:
+        assert self._quantization is not None
+        return self._quantization.weights[self._parts.weights[cut.name]]
 
     # -- talking to other ranks -------------------------------------------------------------------------------
 
-    def _swap_rounds(self) -> Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]]:
+    def _swap_rounds(self, *, only_conversions: bool = False) -> Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]]:
         """Run each round's transfers, then yield its tasks and the cuts that were received for them."""
         specs = self._schedule.specs
         for each in self._schedule.rounds:
-            sends, receives = (
-                {rank: _sizes(cuts, specs) for rank, cuts in side.items()} for side in (each.sends, each.receives)
+            outgoing, incoming = (
+                _of_conversions(side) if only_conversions else side for side in (each.sends, each.receives)
             )
-            values = ((cut.name, self._value(cut), specs[cut.name]) for cuts in each.sends.values() for cut in cuts)
+            sends, receives = (
+                {rank: _sizes(cuts, specs) for rank, cuts in side.items()} for side in (outgoing, incoming)
+            )
+            values = ((cut.name, self._value(cut), specs[cut.name]) for cuts in outgoing.values() for cut in cuts)
             received = self._swap(sends, receives, values) if sends or receives else {}
-            pairs = (pair for rank, cuts in each.receives.items() for pair in zip(cuts, received[rank], strict=True))
+            pairs = (pair for rank, cuts in incoming.items() for pair in zip(cuts, received[rank], strict=True))
             yield each.tasks, dict(pairs)
 
-    def _find_gains(self) -> None:
-        """Compute the gain of each FP8 block that this rank's cuts touch, and the scales that this rank supplies."""
+    def _find_scales(self) -> None:
+        """Compute the factors of the blocks that this rank's cuts touch, and the scales that this rank supplies."""
         if self._quantization is None:
             return
-        from ..export import fp8
-
-        torch, quantization, own = sys.modules["torch"], self._quantization, self._group.rank
-        block, borders = quantization.block, self._schedule.borders
+        torch, quantizer, own = sys.modules["torch"], self._quantization, self._group.rank
+        borders, names = self._schedule.borders, self._parts.weights
+        on_border = {cut for each in borders.values() for cut, _ in each}
         peaks: dict[Cut, Any] = {}
 
         def shared(cut: Cut, blocks: Box) -> Any:
-            return peaks[cut][blocks.within(cut.box.blocks(block))]
+            return peaks[cut][blocks.within(cut.box.blocks(self._weight(cut).stored_block))]
 
         with self._noting_failure():
-            for cut in [cut for cut in self._values if cut.name in quantization.names]:
-                self._values[cut] = torch.as_tensor(self._values[cut])
-                peaks[cut] = fp8.peaks_of_part(self._values[cut], cut.box, block, self._parts.specs[cut.name].dtype)
+            for cut in (each for each in self._values if each.name in names):
+                peaks[cut] = quantizer.peaks(*self._unquantized(cut))
+                if cut not in on_border:  # the FP32 peaks of small groups would take an eighth of the weights' memory
+                    self._factors[cut] = quantizer.factors(names[cut.name], peaks.pop(cut))
         sizes = {rank: [4 * box.elements for _, box in each] for rank, each in borders.items() if rank != own}
         received = self._swap(sizes, sizes, (("", shared(*each), _PEAKS) for rank in sizes for each in borders[rank]))
         if self._failure is not None:
@@ -241,13 +289,12 @@ class Exchange:
                         else _tensor(received[rank][number], _PEAKS, ours.shape)
                     )
                     ours.copy_(torch.maximum(ours, theirs.to(ours.device)))
+            self._factors |= {cut: quantizer.factors(names[cut.name], each) for cut, each in peaks.items()}
             scales: dict[str, dict[Box, Any]] = {}
-            for cut, peak in peaks.items():
-                gain = self._gains[cut] = fp8.gains(peak, power_of_two=quantization.power_of_two)
-                corners = cut.box.corners(block)
-                scales.setdefault(cut.name + SCALE, {})[corners] = gain[
-                    corners.within(cut.box.blocks(block))
-                ].reciprocal()
+            for cut, factors in self._factors.items():
+                weight = self._weight(cut)
+                corners, blocks = cut.box.corners(weight.stored_block), cut.box.blocks(weight.stored_block)
+                scales.setdefault(weight.scales, {})[corners] = weight.format.scales(factors[corners.within(blocks)])
             self._values |= {
                 cut: cut_from(scales[cut.name], cut.box) for cut in self._schedule.reads if cut.name in scales
             }
@@ -286,6 +333,10 @@ class Exchange:
     def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
+
+
+def _of_conversions(transfers: Mapping[int, list[Cut]]) -> dict[int, list[Cut]]:
+    return {rank: own for rank, cuts in transfers.items() if (own := [cut for cut in cuts if cut.name.endswith(INPUT)])}
 
 
 def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
+from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Spec, planned_spec
 from ..tensors.boxes import Box, boxes_of_run, flat_index
 from ..tensors.description import Export, Group, View, on_mesh_device
@@ -43,14 +44,20 @@ class Parts:
         """The whole tensor for each name in `boxes`, after the cast and before quantization."""
         self.conversions: dict[str, Group] = {}
         """The groups that this rank can convert, by the name of their first output."""
+        self.sources: dict[str, Group] = {}
+        """The same groups before quantization."""
         self.plain: set[str] = set()
         """The outputs that come from no DTensor. Their replicas may differ, so the leader compares samples."""
         self.is_sharded = False
-        source = export.quantization.source if export.quantization else export
-        for group, final in zip(source.groups, export.groups, strict=True):
+        self.weights: dict[str, str] = {}
+        """The unquantized name of each quantized weight in `boxes`, which has it under the name of its values."""
+        self._quantizer = export.quantization
+        source = self._quantizer.source if self._quantizer else export
+        carried = export.groups[len(source.groups) :]
+        for group, final in zip([*source.groups, *carried], export.groups, strict=True):
             self.is_sharded |= any(hasattr(each, "full_tensor") for each in group.inputs.values())
             if not any(_is_dtensor(each) and _coordinate(each) is None for each in group.inputs.values()):
-                self._add(group, final, source.specs)
+                self._add(group, final, export.specs if group is final else source.specs)
 
     def _add(self, group: Group, final: Group, specs: Mapping[str, Spec]) -> None:
         if group.views is not None:
@@ -59,8 +66,8 @@ class Parts:
                 held, shape = _held(name, tensor), tuple(tensor.shape)
                 for output, view in group.views.items():
                     found = (each for box, local in held for each in _in_view(view, shape, box, local))
-                    self.boxes[output], self.specs[output] = dict(map(_as_rows, found)), specs[output]
-                self.plain.update(() if _is_dtensor(tensor) else group.views)
+                    stored = self._add_output(output, dict(map(_as_rows, found)), specs[output])
+                    self.plain.update(() if _is_dtensor(tensor) else (stored,))
                 return
         outputs = [specs[name] for name in group.outputs]
         # A conversion that only moves elements gives the same result after the cast, which halves FP32 inputs.
@@ -71,7 +78,39 @@ class Parts:
             self.boxes[name + INPUT] = dict(map(_as_rows, _held(name, tensor)))
             self.specs[name + INPUT] = planned_spec(name, tensor, cast)
         if outputs:
-            self.conversions[final.outputs[0]] = final
+            self.conversions[final.outputs[0]], self.sources[final.outputs[0]] = final, group
+
+    def _add_output(self, name: str, boxes: dict[Box, Any], spec: Spec) -> str:
+        """Add the boxes of an output, and return the name under which the checkpoint stores its values."""
+        if self._quantizer is None or (weight := self._quantizer.weights.get(name)) is None:
+            self.boxes[name], self.specs[name] = boxes, spec
+            return name
+        self.boxes[weight.values] = dict(each for part in boxes.items() for each in _packed(name, weight, spec, *part))
+        self.specs[weight.values], self.weights[weight.values] = spec, name
+        for key, tensor in self._quantizer.small_tensors(name, is_fitted=False).items() if boxes else ():
+            self.boxes[key] = dict([_as_rows((Box.whole(tensor.shape), tensor))])
+            self.specs[key] = planned_spec(key, tensor, Cast())
+        return weight.values
+
+
+def _packed(name: str, weight: Weight, spec: Spec, box: Box, local: Any) -> Iterator[tuple[Box, Any]]:
+    """Yield the boxes of a weight's stored values that one of its boxes becomes.
+
+    The unquantized values get a third dimension, for the neighbours that share a stored element.
+    """
+    local, packing = sys.modules["torch"].as_tensor(local), weight.format.packing
+    matrices = [(box.start, local)]
+    if weight.transposed:
+        first, column, row = box.start
+        matrices = [((expert * spec.shape[2] + row, column), each) for expert, each in enumerate(local.mT, first)]
+    for (row, column), matrix in matrices:
+        if column % packing or matrix.shape[1] % packing:
+            raise BadTensorError(
+                f"tensor {name!r} has a shard at {box}, which splits {packing} packed values",
+                remedy=f"split its input dimension only at multiples of {packing}",
+            )
+        grouped = matrix.unflatten(1, (-1, packing))
+        yield Box.at((row, column // packing), grouped.shape[:2]), grouped
 
 
 def cut_from(boxes: Mapping[Box, Any], box: Box) -> Any:

@@ -39,7 +39,7 @@ from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .parts import Parts
 from .recovery import Recovery
-from .schedule import Inventory, Schedule, checkpoint_specs, schedules, share_specs
+from .schedule import Inventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
 from .sender import ALIGNMENT, Sender, SendPlan
 
 T = TypeVar("T")
@@ -90,6 +90,8 @@ class _Plan:
     specs: Mapping[str, Spec] = field(default_factory=dict)
     """All ranks' tensors. Only the leader has them, and the headers and the index in `generated`."""
     generated: Mapping[str, bytes] = field(default_factory=dict)
+    departures: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The `carried` and `dropped` tensors of all ranks together. Only the leader has them."""
 
 
 @dataclass(frozen=True)
@@ -189,7 +191,10 @@ class _Publish:
             self._latest = self._share_latest()
             self._plan = plan = self._agree_on_plan()
             if plan.schedule is not None:
-                self._exchange = self._new_exchange(plan.schedule)
+                self._exchange = exchange = self._new_exchange(plan.schedule)
+                if (quantizer := self._export.quantization) and quantizer.has_global_scales:
+                    merge = quantizer.changed_exponents
+                    exchange.fit(self._group.phase("fitting the global scales", exchange.global_exponents, merge))
             if self._job.stage_alone is not None:
                 self._disconnect()
                 self._copy(self._job.stage_alone)
@@ -312,7 +317,7 @@ class _Publish:
 
         def check(unchanged: list[bool]) -> bool:
             if known is not None and all(unchanged):
-                self._check(known.specs, known.layout)
+                self._check(known.specs, known.layout, known.departures)
             return all(unchanged)
 
         if self._group.phase("reading the model", is_unchanged, check) and known is not None:
@@ -320,33 +325,40 @@ class _Publish:
         self._publisher.plan = self._new_plan()
         return self._publisher.plan
 
-    def _check(self, specs: Mapping[str, Spec], layout: bytes) -> None:
-        warnings = self._job.check(self._export, specs, self._latest)
+    def _check(self, specs: Mapping[str, Spec], layout: bytes, departures: Mapping[str, Sequence[str]]) -> None:
+        export = replace(self._export, carried=departures["carried"], dropped=departures["dropped"])
+        warnings = self._job.check(export, specs, self._latest)
         self._warnings = warnings if layout else []  # an ordinary publish makes its own
 
     def _inputs(self) -> object:
         export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}
         files = {path: len(data) for path, data in export.side_files.items()}
-        block = export.quantization and export.quantization.block
-        options = export.metadata, export.stem, block, self._job.gather
+        blocks = export.quantization and {each.stored_block for each in export.quantization.weights.values()}
+        options = export.metadata, export.stem, blocks, self._job.gather
         return nodes, self._group.root, options, files, inventory_of(export, self._parts)
 
     def _new_plan(self) -> _Plan:
         export = self._export
         specs: dict[str, Spec] = {}
         generated: dict[str, bytes] = {}
+        departures: dict[str, Sequence[str]] = {}
 
         def offer() -> Inventory:
             return replace(inventory_of(export, self._parts), samples=samples_of(self._parts, self._publisher.reader))
 
-        def decide(inventories: list[Inventory]) -> list[_Plan]:
+        def decide(offers: list[Inventory]) -> list[_Plan]:
+            inventories = without_replaced_copies(offers)
             specs.update(checkpoint_specs(inventories))
             self._require_head()
             own, layout, gatherer = inventories[self._group.root], b"", None
-            is_whole = own.specs.keys() == specs.keys() and not any(each.is_sharded for each in inventories)
+            departures["carried"] = [name for name in export.carried if (name,) in own.conversions]
+            departures["dropped"] = sorted({name for each in inventories for name in each.dropped})
+            has_all = own is offers[self._group.root] and own.specs.keys() == specs.keys()
+            has_all &= len(own.dropped) == len(departures["dropped"])
+            is_whole = has_all and not any(each.is_sharded for each in inventories)
             all_have_tokens = not self._unreachable and all(each.by_token for each in self._daemons.values())
             if is_whole and (self._job.gather or not all_have_tokens):
-                self._check(specs, layout)
+                self._check(specs, layout, departures)
                 return [_Plan(None)] * len(inventories)
             if self._must_gather(inventories):
                 gatherer = self._group.root
@@ -356,11 +368,11 @@ class _Publish:
                 layout = checkpoint.layout.encode()
             nodes = [self._daemons[rank].node if rank in self._daemons else b"" for rank in range(len(inventories))]
             scheduled = schedules(inventories, specs, nodes, export.quantization, gatherer)
-            self._check(specs, layout)
+            self._check(specs, layout, departures)
             return [_Plan(each, layout, any(each.on_device for each in inventories)) for each in scheduled]
 
         plan = self._group.scatter("planning the checkpoint", offer, decide, partial(share_specs, seen={}))
-        plan = replace(plan, inputs=self._inputs(), specs=specs, generated=generated)
+        plan = replace(plan, inputs=self._inputs(), specs=specs, generated=generated, departures=departures)
         if plan.schedule is None or not plan.layout:
             return plan
         layout = decode_layout(plan.layout)

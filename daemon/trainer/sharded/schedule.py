@@ -12,13 +12,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby, pairwise
 from math import prod
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ..tensors.arrays import Spec
 from ..tensors.boxes import Box, bands, check_tiling
-from ..tensors.description import SCALE, Quantization
 from .assignment import Piece, check_replicas, choose_owners, merge_specs
 from .parts import extent
+
+if TYPE_CHECKING:
+    from ..quantization.quantizer import Quantizer
 
 ROUND_BYTES: Final = 32 * 1024 * 1024
 """The most bytes that a rank sends and receives in one round, unless a single task needs more."""
@@ -63,7 +65,7 @@ class Schedule:
     reads: list[Cut] = field(default_factory=list)
     """The cuts that the rank reads from its own boxes, to send them or to use them itself."""
     borders: dict[int, list[tuple[Cut, Box]]] = field(default_factory=dict)
-    """By rank, this rank's cuts that share FP8 blocks with one of that rank's, and those blocks. Both ranks list a
+    """By rank, this rank's cuts that share scales with one of that rank's, and their blocks. Both ranks list a
     border at the same position. A border between two cuts of this rank is listed twice in a row."""
     specs: dict[str, Spec] = field(default_factory=dict)
     """The dtype and shape in transfer of each tensor that the rank sends or receives boxes of."""
@@ -83,6 +85,8 @@ class Inventory:
     is_sharded: bool
     samples: Mapping[Cut, bytes] = field(default_factory=dict, compare=False)
     on_device: bool = False
+    dropped: Sequence[str] = ()
+    """See `Export.dropped`."""
 
 
 def share_specs(inventory: Inventory, seen: dict[int, Mapping[str, Spec]]) -> Inventory:
@@ -98,11 +102,27 @@ def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:
     return specs
 
 
+def without_replaced_copies(inventories: Sequence[Inventory]) -> list[Inventory]:
+    """Drop the conversions that copy a tensor from the served checkpoint, if any rank has the trained tensor."""
+    copies = {outputs for each in inventories for outputs, inputs in each.conversions.items() if not inputs}
+    replaced = {
+        outputs
+        for outputs in copies
+        if any(outputs[0] in each.specs and each.conversions.get(outputs) != () for each in inventories)
+    }
+
+    def without(inventory: Inventory) -> Inventory:
+        kept = {key: inputs for key, inputs in inventory.conversions.items() if inputs or key not in replaced}
+        return inventory if len(kept) == len(inventory.conversions) else replace(inventory, conversions=kept)
+
+    return list(map(without, inventories))
+
+
 def schedules(
     inventories: Sequence[Inventory],
     specs: Mapping[str, Spec],
     nodes: Sequence[bytes],
-    quantization: Quantization | None,
+    quantization: Quantizer | None,
     gatherer: int | None = None,
 ) -> list[Schedule]:
     """Return every rank's schedule. `nodes` has each rank's node. Raises BadTensorError for gaps and overlaps.
@@ -111,7 +131,7 @@ def schedules(
     arguments give an equal result, so that each node encodes the same bytes again after a restart.
     """
     planner = _Planner(inventories, specs, nodes, quantization, gatherer)
-    scales = {name + SCALE for name in planner.quantized}
+    scales = {weight.scales for weight in planner.quantized.values()}
     tasks = planner.tasks([name for name in specs if name not in scales])
     cuts = planner.quantized_cuts(tasks)
     planner.place_scales(cuts)
@@ -119,8 +139,8 @@ def schedules(
     position = {name: number for number, name in enumerate(specs)}
     tasks.sort(key=lambda each: (position[each[1].pieces[0].name], each[1].pieces[0].offset))
     result = _in_rounds(_by_run(tasks), planner.specs, len(inventories))
-    for own in cuts.values():
-        _add_borders(result, own, planner.block)
+    for name, own in cuts.items():
+        _add_borders(result, own, planner.quantized[name].stored_block)
     return result
 
 
@@ -130,7 +150,7 @@ class _Planner:
         inventories: Sequence[Inventory],
         specs: Mapping[str, Spec],
         nodes: Sequence[bytes],
-        quantization: Quantization | None,
+        quantization: Quantizer | None,
         gatherer: int | None,
     ) -> None:
         self._nodes = nodes
@@ -146,9 +166,14 @@ class _Planner:
                 converters[conversion].append(rank)
         self._conversions = {outputs[0]: (outputs, inputs, ranks) for (outputs, inputs), ranks in converters.items()}
         self._converted = {name for outputs, _ in converters for name in outputs}
-        self.block = quantization.block if quantization else 1
-        names = quantization.names if quantization else ()
-        self.quantized = {name for name in specs if name in names and name not in self._converted}
+        weights = quantization.weights.values() if quantization else ()
+        self.quantized = {
+            each.values: each for each in weights if each.values in specs and each.values not in self._converted
+        }
+        """The weights that ranks quantize in parts, by the name of their values."""
+        for name in (key for each in self.quantized.values() if each.transposed for key in (each.values, each.scales)):
+            shape = specs[name].shape  # ranks treat a stack of experts as one matrix
+            self.specs[name] = replace(specs[name], shape=(prod(shape[:2]), prod(shape[2:])))
         even = sum(spec.size_bytes for spec in specs.values()) // (_SLABS_PER_RANK * len(nodes))
         self._slab_bytes = min(max(even, _SLAB_BYTES[0]), _SLAB_BYTES[1])
         self._reads: Counter[int] = Counter()
@@ -182,10 +207,11 @@ class _Planner:
         return cuts
 
     def place_scales(self, cuts: Mapping[str, Sequence[tuple[int, Cut]]]) -> None:
-        """Assign each FP8 block's scale to the rank that quantizes the block's first element."""
+        """Assign each block's scale to the rank that quantizes the block's first element."""
         for name, own in cuts.items():
-            corners = ((cut.box.corners(self.block), rank) for rank, cut in own)
-            self._holders[name + SCALE] = {box: [rank] for box, rank in corners if box.elements}
+            weight = self.quantized[name]
+            corners = ((cut.box.corners(weight.stored_block), rank) for rank, cut in own)
+            self._holders[weight.scales] = {box: [rank] for box, rank in corners if box.elements}
 
     def _wanted(self, name: str) -> Iterator[tuple[tuple[Piece, ...], dict[Cut, list[Box]], Sequence[int]]]:
         """Yield the pieces of each task for a tensor, the boxes that they are made of, and the ranks that qualify."""
@@ -211,7 +237,8 @@ class _Planner:
     def _slabs(
         self, whole: Cut, boxes: Sequence[Box], row_bytes: int
     ) -> Iterator[tuple[int, int, list[Box], tuple[int, ...]]]:
-        holders, step = self._holders[whole.name], self.block if whole.name in self.quantized else 1
+        holders, weight = self._holders[whole.name], self.quantized.get(whole.name)
+        step = weight.stored_block[0] if weight else 1
         for ranks, run in groupby(bands(boxes, whole.box.stop[0]), lambda band: self._best(band[2], holders)):
             own = list(run)
             first, end, covering = own[0][0], own[-1][1], sorted({box for _, _, each in own for box in each})
@@ -289,8 +316,8 @@ def _in_rounds(tasks: Iterable[tuple[int, Task]], specs: Mapping[str, Spec], ran
     return result
 
 
-def _add_borders(result: Sequence[Schedule], cuts: Iterable[tuple[int, Cut]], block: int) -> None:
-    """Record in the ranks' schedules the FP8 blocks that two cuts of one tensor both touch."""
+def _add_borders(result: Sequence[Schedule], cuts: Iterable[tuple[int, Cut]], block: tuple[int, int]) -> None:
+    """Record in the ranks' schedules the quantized blocks that two cuts of one tensor both touch."""
     earlier: list[tuple[Box, int, Cut]] = []
     for blocks, rank, cut in sorted((cut.box.blocks(block), rank, cut) for rank, cut in cuts):
         earlier = [each for each in earlier if each[0].stop[0] > blocks.start[0]]

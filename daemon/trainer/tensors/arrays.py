@@ -81,7 +81,7 @@ class Cast:
         if name not in FLOAT_BYTES:
             raise BadTensorError(
                 f"dtype={self.dtype!r}: tensors can be cast to float64, float32, float16 or bfloat16",
-                remedy='pass one of these or "auto"; for FP8, pass fp8_block to publish_model',
+                remedy='pass one of these or "auto"; for FP8 or 4 bits, pass quantize_like',
             )
         return name
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from math import prod
-from operator import ge, sub
+from operator import floordiv, ge, sub
 from typing import NamedTuple
 
 from ..errors import BadTensorError
@@ -50,16 +50,20 @@ class Box(NamedTuple):
         """Return the index of this box in a tensor that holds `outer`."""
         return tuple(map(slice, map(sub, self.start, outer.start), map(sub, self.stop, outer.start)))
 
-    def blocks(self, side: int) -> Box:
-        """Return the square blocks that the box touches, as a box of their grid."""
-        return Box(tuple(each // side for each in self.start), tuple(-(-each // side) for each in self.stop))
+    def blocks(self, sides: Sequence[int]) -> Box:
+        """Return the blocks with these sides that the box touches, as a box of their grid."""
+        return Box(tuple(map(floordiv, self.start, sides)), _divided_up(self.stop, sides))
 
-    def corners(self, side: int) -> Box:
+    def corners(self, sides: Sequence[int]) -> Box:
         """Return the blocks whose first element is in the box. Among boxes that tile a tensor, each block is in one."""
-        return Box(tuple(-(-each // side) for each in self.start), self.blocks(side).stop)
+        return Box(_divided_up(self.start, sides), _divided_up(self.stop, sides))
 
     def __str__(self) -> str:
         return f"[{', '.join(f'{first}:{end}' for first, end in zip(self.start, self.stop, strict=True))}]"
+
+
+def _divided_up(index: Sequence[int], sides: Sequence[int]) -> tuple[int, ...]:
+    return tuple(-(-each // side) for each, side in zip(index, sides, strict=True))
 
 
 def flat_index(index: Sequence[int], shape: Sequence[int]) -> int:

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from ....storage.checkpoint.lost_tensors import counted
 from .arrays import Cast, Spec, identity, spec_of
+
+if TYPE_CHECKING:
+    from ..quantization.quantizer import Quantizer
 
 METADATA: Final = {"format": "pt"}
 SCALE: Final = "_scale_inv"
@@ -69,20 +73,6 @@ class Group:
 
 
 @dataclass(frozen=True)
-class Quantization:
-    """How an export is quantized to block FP8, for ranks that quantize their own shards."""
-
-    block: int
-    power_of_two: bool
-    names: frozenset[str]
-    """The weights of the whole model that are quantized, including those of other pipeline stages."""
-    source: Export
-    """The export before quantization, whose groups are in the same order."""
-    optional: frozenset[str] = frozenset()
-    """The weights in `names` that a version may lack."""
-
-
-@dataclass(frozen=True)
 class Export:
     """A planned checkpoint. It refers to the trainer's tensors and copies none."""
 
@@ -98,7 +88,19 @@ class Export:
     omitted: frozenset[str] = frozenset()
     """Tensors that a version may have or lack: tied ones, and those of the base that the model does not load."""
     warnings: Sequence[str] = ()
-    quantization: Quantization | None = None
+    quantization: Quantizer | None = None
+    carried: Sequence[str] = ()
+    """Tensors that the trainer lacks, and that come from the checkpoint which `quantize_like` names."""
+    dropped: Sequence[str] = ()
+    """Tensors of the trainer that this checkpoint has no place for."""
+
+    def departures(self) -> list[str]:
+        """Return the warnings about `carried` and `dropped`."""
+        texts = (
+            (self.carried, "the trainer lacks {}, which the version copies from the quantized checkpoint"),
+            (self.dropped, "the quantized checkpoint lacks {}, which the version therefore leaves out"),
+        )
+        return [text.format(counted(list(names))) for names, text in texts if names]
 
     def tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield each output. DTensors are gathered one group at a time, so every rank must iterate to the end."""

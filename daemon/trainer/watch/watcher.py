@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -50,6 +50,9 @@ from .discovery import (
 )
 from .folder_history import content_of, is_rewritten, precedes, reason_to_skip, sample, stale_shard
 from .watcher_state import Done, Intent, WatcherState, open_record
+
+if TYPE_CHECKING:
+    from ..quantization.reference import Reference
 
 PASSING: Final = (
     NotRunningError,
@@ -101,6 +104,8 @@ class Options:
     acknowledge: bool = False
     """Answer prime-rl's offer of a step, which is otherwise its orchestrator's job."""
     side_files: Path | None = None
+    reference: Reference | None = None
+    """The quantized checkpoint whose format each version gets."""
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -386,13 +391,16 @@ class Watcher:
     @contextlib.contextmanager
     def _prepared(self, folder: FolderState, *, copy: bool) -> Iterator[Prepared]:
         options = self._options
+        if folder.delta and options.reference:
+            raise BadInputError("a slime delta cannot be quantized", remedy="have the trainer write whole checkpoints")
         if folder.delta:
             with applied(
                 folder.path, self._leases, options.stream, staging.root_of(self._leases, options.staging)
             ) as path:
                 yield Prepared(path)
         else:
-            with self._saved(folder).with_dtype(options.dtype, options.keep).prepared(copy=copy) as prepared:
+            saved = replace(self._saved(folder).with_dtype(options.dtype, options.keep), reference=options.reference)
+            with saved.prepared(copy=copy) as prepared:
                 yield prepared
 
     @staticmethod

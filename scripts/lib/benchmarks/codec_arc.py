@@ -63,7 +63,7 @@ def spread_masters(model: Any) -> None:
 
 def save(model: Any, folder: Path) -> None:
     """Write the model to the subfolders FP32, BF16, FP8 and UE8M0, which is FP8 with power-of-two scales."""
-    safetensors, fp8 = map(importlib.import_module, ("safetensors.torch", "patchswarm.daemon.trainer.export.fp8"))
+    safetensors, fp8 = map(importlib.import_module, ("safetensors.torch", "patchswarm.daemon.trainer.quantization.block_fp8"))
     masters = {name: weight.detach() for name, weight in model.named_parameters()}
     served = {name: weight.bfloat16() for name, weight in masters.items()}
     forms = {"FP32": masters, "BF16": served, "FP8": dict(served), "UE8M0": dict(served)}

@@ -13,8 +13,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from patchswarm.daemon.trainer.export.fp8 import quantize
 from patchswarm.daemon.trainer.export.model_export import ModelExporter
+from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
 HIDDEN, HEAD, LAYERS, EXPERTS = 128, 64, 2, 4
 VOCABULARY = 257

@@ -1,12 +1,8 @@
 """Ranks turn boxes of any shape into the checkpoint's bytes. Here they are threads, and their link counts its bytes."""
 
-import queue
 import random
-import threading
-from collections import Counter, defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict
 from itertools import pairwise
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,103 +11,15 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from support.pretend_cuda import pretend_cuda
+from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 
 from patchswarm import BadTensorError, Shard
 from patchswarm.daemon.trainer.export import fp8
-from patchswarm.daemon.trainer.sharded import schedule
-from patchswarm.daemon.trainer.sharded.exchange import Buffer, Exchange, inventory_of, samples_of
 from patchswarm.daemon.trainer.sharded.group import PeerFailedError
-from patchswarm.daemon.trainer.sharded.parts import Parts
-from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader, planned_spec
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
 from patchswarm.daemon.trainer.tensors.description import Export, Group, View
-from patchswarm.daemon.trainer.tensors.shard import with_shards
-from patchswarm.daemon.trainer.transport.ranges import copy_range
 
-
-def export_of(tensors, dtype="bfloat16", block=None, power_of_two=False):
-    state, cast = with_shards(tensors), Cast(dtype)
-    specs = {name: planned_spec(name, each, cast) for name, each in state.items()}
-    export = Export([Group.unchanged(*each) for each in state.items()], specs, cast, {})
-    return fp8.Choice(block, power_of_two, frozenset({"w"}), {}, []).applied_to(export) if block else export
-
-
-def bytes_of(export):
-    """What an ordinary publish writes."""
-    return {name: b"".join(map(bytes, Reader().pieces(name, each, export.cast))) for name, each in export.tensors()}
-
-
-class Job:
-    def __init__(self, exports, nodes=None, gatherer=None):
-        self.nodes, self.gatherer = nodes or range(len(exports)), gatherer
-        self.sent, self.supplied, self.largest = Counter(), Counter(), 0
-        self._turn = threading.Lock()  # the pretend device has one stream, which is not thread-safe
-        parts = list(map(Parts, exports))
-        inventories = [
-            schedule.Inventory(**vars(inventory_of(*each)) | {"samples": samples_of(each[1], Reader())})
-            for each in zip(exports, parts, strict=True)
-        ]
-        self.specs = schedule.checkpoint_specs(inventories)
-        names = [bytes([node]) for node in self.nodes]
-        schedules = schedule.schedules(inventories, self.specs, names, exports[0].quantization, gatherer)
-        self._queues = {(a, b): queue.Queue() for a in range(len(exports)) for b in range(len(exports))}
-        self.exchanges = [
-            Exchange(self._group(rank), *each, Reader())
-            for rank, each in enumerate(zip(schedules, exports, parts, strict=True))
-        ]
-
-    def _group(self, rank):
-        def swap(sends, receives):
-            for peer, message in sends.items():
-                self.sent[rank, peer] += len(message)
-                self.largest = max(self.largest, len(message))
-                self._queues[rank, peer].put(message.copy())
-            self._turn.release()
-            try:
-                for peer, message in receives.items():
-                    message[:] = self._queues[peer, rank].get(timeout=60)
-            finally:
-                self._turn.acquire()
-
-        return SimpleNamespace(rank=rank, swap=swap)
-
-    @property
-    def between_nodes(self):
-        return sum(size for (a, b), size in self.sent.items() if self.nodes[a] != self.nodes[b])
-
-    def each(self, call):
-        def in_turn(rank, exchange):
-            with self._turn:
-                return call(rank, exchange)
-
-        with ThreadPoolExecutor(len(self.exchanges)) as pool:
-            return [pool.submit(in_turn, *each) for each in enumerate(self.exchanges)]
-
-    def copy(self, quantize):
-        for each in self.each(lambda _, exchange: exchange.copy_into(Buffer(), quantize=quantize)):
-            each.result()
-
-    def attempt(self):
-        self.written = {name: bytearray(spec.size_bytes) for name, spec in self.specs.items()}
-
-        def supply(rank, exchange):
-            with exchange.running():
-                for (name, offset, size), tensor, start in exchange.sources():
-                    out = memoryview(self.written[name])[offset : offset + size]
-                    copy_range(Reader(), name, tensor, self.specs[name], start, out)
-                    self.supplied[rank] += size
-            assert self.supplied[rank] == sum(piece.size for piece in exchange.pieces)
-
-        return [each.exception() for each in self.each(supply)]
-
-    def run(self):
-        assert self.attempt() == [None] * len(self.exchanges)
-        assert self.supplied.total() == sum(map(len, self.written.values()))
-        return self.written
-
-
-def shard(whole, *ranges):
-    ranges = [*ranges, *((0, size) for size in whole.shape[len(ranges) :])]
-    return Shard(whole[tuple(slice(*each) for each in ranges)], whole.shape, [first for first, _ in ranges])
+__all__ = ["small_slabs"]
 
 
 def scattered(whole, ranks, rng):
@@ -126,14 +34,6 @@ def scattered(whole, ranks, rng):
         for rank in rng.sample(range(ranks), rng.randint(1, 2)):
             held[rank].append(shard(whole, *box))
     return held
-
-
-@pytest.fixture(autouse=True)
-def small_slabs(monkeypatch):
-    torch.manual_seed(0)
-    monkeypatch.setattr(schedule, "_SLAB_BYTES", (64, 512))
-    monkeypatch.setattr(fp8, "_CACHE_ELEMENTS", 100)
-    monkeypatch.setattr(schedule, "ROUND_BYTES", 1024)
 
 
 @pytest.mark.parametrize("seed", range(24))
@@ -183,21 +83,6 @@ def test_one_rank_gathers_whole_tensors_in_order_and_in_the_published_dtype(bloc
     first, second = (each.result() for each in job.each(gather))
     assert (first, second) == (list(bytes_of(export_of(whole, block=block)).items()), [])
     assert job.sent[1, 0] < 10 * 64 * 2 + 64
-
-
-def dtensor(whole, rank, dim):
-    """What `Parts` reads of a DTensor that is split over two ranks."""
-    placement = SimpleNamespace(dim=dim, is_replicate=lambda: False)
-    mesh = SimpleNamespace(shape=(2,), get_coordinate=lambda: [rank])
-    local = whole.chunk(2, dim)[rank].contiguous()
-    return SimpleNamespace(
-        shape=whole.shape,
-        placements=(placement,),
-        device_mesh=mesh,
-        to_local=lambda: local,
-        full_tensor=None,
-        dtype=whole.dtype,
-    )
 
 
 @pytest.mark.parametrize("dim", [0, 1, 2])

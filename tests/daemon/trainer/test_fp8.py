@@ -9,7 +9,7 @@ from support.hf_models import KINDS, SIZES, edit_weights, load, save_base, save_
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.trainer.export.fp8 import dequantize, quantize
+from patchswarm.daemon.trainer.quantization.block_fp8 import dequantize, quantize
 
 
 @pytest.mark.parametrize("kind", KINDS)

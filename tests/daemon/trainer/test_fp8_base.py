@@ -10,7 +10,7 @@ from support.trainer_head import tensors_of
 from patchswarm import Publisher
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError
-from patchswarm.daemon.trainer.export.fp8 import quantize
+from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
 from support.fp8_bases import BLOCK, DRAFT, PARTIAL, SCHEME, block_by_block, deepseek, save_fp8_base  # isort: skip
 

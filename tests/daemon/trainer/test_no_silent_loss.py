@@ -11,7 +11,7 @@ from support.trainer_head import tensors_of
 from patchswarm import Publisher
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
-from patchswarm.daemon.trainer.export.fp8 import dequantize, quantize
+from patchswarm.daemon.trainer.quantization.block_fp8 import dequantize, quantize
 
 MTP = "mtp.layers.0.mlp.up_proj.weight"
 

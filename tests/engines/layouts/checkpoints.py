@@ -6,7 +6,7 @@ import re
 import torch
 from real_engines import families, models
 
-from patchswarm.daemon.trainer.export.fp8 import quantize
+from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
 WIDTH = 256
 _OUTGROWN = re.compile(r"layers\.1\.(self_attn\.(o_proj|kv_a_proj_with_mqa)|mlp\.experts\.2\.up_proj)")

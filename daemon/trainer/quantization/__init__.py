@@ -1,0 +1,1 @@
+"""Quantize the weights of a planned checkpoint to the format that engines serve."""

@@ -1,0 +1,60 @@
+"""Split a part of a matrix into the blocks that share a scale, and find their largest magnitudes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import torch
+
+from ....protocol.dtypes import TORCH
+from ..tensors.arrays import Raw
+from ..tensors.boxes import Box
+
+_CACHE_ELEMENTS: Final = 1 << 18
+_DEVICE_ELEMENTS: Final = 1 << 24
+"""How many elements are converted to FP32 at once: few enough for a CPU's cache, or enough to keep a GPU busy."""
+
+
+def torch_dtype(dtype: str) -> torch.dtype:
+    """Return the torch dtype that has this safetensors name."""
+    found: torch.dtype = getattr(torch, TORCH[dtype])
+    return found
+
+
+def as_torch(tensor: Any) -> torch.Tensor:
+    """Return a torch tensor, numpy array or `Raw` as a torch tensor without gradients."""
+    if not isinstance(tensor, Raw):
+        return torch.as_tensor(tensor).detach()
+    data = memoryview(tensor.data).cast("B")
+    flat = torch.frombuffer(bytearray(data) if data.readonly else data, dtype=torch_dtype(tensor.dtype))
+    return flat.reshape(tensor.shape)
+
+
+def peaks_of(part: torch.Tensor, box: Box, block: tuple[int, int], dtype: torch.dtype) -> torch.Tensor:
+    """Return the largest magnitude that a part of a matrix has in each block that it touches, once cast to `dtype`."""
+    tiles = _in_blocks(part, box, block, 1)
+    by_row = torch.maximum(tiles.amax(2).abs(), tiles.amin(2).abs())  # without a copy of the part
+    return _in_blocks(by_row, box, block, 0).amax(1).to(dtype).float()  # rounding keeps the order of values
+
+
+def bands_of(
+    part: torch.Tensor, box: Box, block: tuple[int, int], dtype: torch.dtype
+) -> Iterator[tuple[slice, torch.Tensor]]:
+    """Yield a few rows of a part at a time, and their FP32 copy after a cast to `dtype`.
+
+    The copy has the shape (rows, blocks, columns of a block). Zeros fill the blocks that the part cuts.
+    """
+    step = max((_CACHE_ELEMENTS if part.is_cpu else _DEVICE_ELEMENTS) // box.shape[1], 1)
+    for first in range(0, box.shape[0], step):
+        band = part[first : first + step].to(dtype).to(torch.float32, copy=True, memory_format=torch.contiguous_format)
+        yield slice(first, first + step), _in_blocks(band, box, block, 1)
+
+
+def _in_blocks(matrix: torch.Tensor, box: Box, block: tuple[int, int], axis: int) -> torch.Tensor:
+    """Split one dimension of a part into blocks, and pad the partial blocks at its ends with zeros."""
+    side = block[axis]
+    padding = box.start[axis] % side, -box.stop[axis] % side
+    if any(padding):
+        matrix = torch.nn.functional.pad(matrix, padding if axis else (0, 0, *padding))
+    return matrix.reshape(*matrix.shape[:axis], -1, side, *matrix.shape[axis + 1 :])

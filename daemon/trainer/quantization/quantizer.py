@@ -1,0 +1,171 @@
+"""Turn an export into its quantized view, and quantize its weights whole or in parts.
+
+NVFP4's global scale keeps the value that it has in the served checkpoint while the weight fits it, because engines
+fold it into other tensors. Otherwise it is multiplied by the least power of two that fits. It therefore depends only on
+that checkpoint and the weights, and a restarted trainer finds the same one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import torch
+
+from ....protocol.dtypes import FLOAT_BYTES
+from ..errors import BadTensorError
+from ..tensors.arrays import Spec
+from ..tensors.boxes import Box
+from ..tensors.description import Export, Group, gathered
+from .blocks import as_torch, peaks_of, torch_dtype
+from .weights import Weight
+
+_ROUNDS_TO_LARGEST: Final = 7 * 448
+"""NVFP4's largest value is 6 * 448. Its values lie 2 * 448 apart there, so this one is no worse off than 5 * 448."""
+_SPARE_EXPONENTS: Final = 6
+"""A weight that is this many powers of two too small for its global scale would lose its smallest block scales."""
+
+
+class Quantizer:
+    """Quantizes the weights of one publish.
+
+    Args:
+        source: The export before quantization.
+        weights: The whole model's quantized weights, including those of other ranks, by their names in `source`.
+        required: The tensors that all ranks together must publish.
+        has_reference: Whether `quantize_like` asked for this, and not `fp8_block`.
+    """
+
+    def __init__(
+        self, source: Export, weights: Mapping[str, Weight], required: frozenset[str], *, has_reference: bool
+    ) -> None:
+        self.source = source
+        self.weights = weights
+        self.required = required
+        self.has_reference = has_reference
+        self.option = "quantize_like" if has_reference else "fp8_block"
+        self._exponents: Mapping[str, int] | None = None
+
+    def view(self) -> Export:
+        """Return the quantized export, whose groups are in the order of the source's. Raises BadTensorError."""
+        specs: dict[str, Spec] = {}
+        groups = []
+        for group in self.source.groups:
+            outputs = {key: spec for name in group.outputs for key, spec in self._specs(name).items()}
+            specs |= outputs
+            is_plain = not any(name in self.weights for name in group.outputs)
+            groups.append(group if is_plain else Group(group.inputs, list(outputs), partial(self._convert, group)))
+        return replace(self.source, groups=groups, specs=specs, quantization=self)
+
+    # -- parts of a weight ------------------------------------------------------------------------------------
+
+    def peaks(self, name: str, part: Any, box: Box) -> torch.Tensor:
+        """Return the largest magnitudes that a part of a weight has in the blocks that it touches."""
+        return peaks_of(part, box, self.weights[name].format.block, self._dtype(name))
+
+    def factors(self, name: str, peaks: torch.Tensor) -> Any:
+        """Return the `Format.factors` of a weight's blocks. Raises BadTensorError for values that it cannot hold."""
+        with _naming(name):
+            return self.weights[name].format.factors(peaks, self._global_gain(name))
+
+    def values(self, name: str, part: Any, box: Box, factors: Any) -> Any:
+        """Return the stored values of a part of a weight."""
+        return self.weights[name].format.values(part, box, self._dtype(name), factors, self._global_gain(name))
+
+    def small_tensors(self, name: str, *, is_fitted: bool = True) -> dict[str, torch.Tensor]:
+        """Return a weight's tensors other than its values and block scales, with or without the fitted global scale."""
+        weight, tensors = self.weights[name], {}
+        if (scale := weight.global_scale) is not None:
+            exponent = self._exponent(scale.family) if is_fitted else 0
+            value = math.ldexp(scale.value, -exponent if scale.divides else exponent)
+            tensors[scale.name] = torch.full(scale.shape, value, dtype=torch.float32, device="cpu")
+        return tensors | {key: as_torch(each) for key, each in weight.constants.items()}
+
+    # -- global scales ----------------------------------------------------------------------------------------
+
+    @property
+    def has_global_scales(self) -> bool:
+        """Whether ranks must call `exponents_for` and `fit` before they quantize their parts."""
+        return any(each.global_scale for each in self.weights.values())
+
+    def exponents_for(self, parts: Iterable[tuple[str, Any]]) -> dict[str, int]:
+        """Return by family the least power of two that makes the global scale fit these tensors, or parts of them."""
+        exponents: dict[str, int] = {}
+        for name, part in parts:
+            if name not in self.weights or (scale := self.weights[name].global_scale) is None:
+                continue
+            low, high = as_torch(part).aminmax()
+            peak = float(torch.maximum(-low, high).to(self._dtype(name)))
+            if 0 < peak < math.inf:  # `factors` refuses what is not finite
+                scaled = peak * scale.value if scale.divides else peak / scale.value
+                exponent = math.ceil(math.log2(scaled / _ROUNDS_TO_LARGEST))
+                exponents[scale.family] = max(exponent, exponents.get(scale.family, exponent))
+        return exponents
+
+    def fit(self, exponents: Mapping[str, int]) -> None:
+        """Use the global scales that `changed_exponents` has chosen."""
+        self._exponents = exponents
+
+    @staticmethod
+    def changed_exponents(by_rank: Iterable[Mapping[str, int]]) -> dict[str, int]:
+        """Merge the results of `exponents_for`, and return only the families that need another global scale."""
+        merged: dict[str, int] = {}
+        for own in by_rank:
+            merged |= {family: max(each, merged.get(family, each)) for family, each in own.items()}
+        return {family: each for family, each in merged.items() if not -_SPARE_EXPONENTS < each <= 0}
+
+    def _exponent(self, family: str) -> int:
+        if self._exponents is None:  # this process has the whole model
+            groups = (each for each in self.source.groups if any(name in self.weights for name in each.outputs))
+            whole = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
+            self._exponents = self.changed_exponents(map(self.exponents_for, whole))
+        return self._exponents.get(family, 0)
+
+    def _global_gain(self, name: str) -> float | None:
+        if (scale := self.weights[name].global_scale) is None:
+            return None
+        return math.ldexp(scale.value if scale.divides else 1 / scale.value, -self._exponent(scale.family))
+
+    # -- whole weights ----------------------------------------------------------------------------------------
+
+    def _dtype(self, name: str) -> torch.dtype:
+        return torch_dtype(self.source.specs[name].dtype)
+
+    def _specs(self, name: str) -> Mapping[str, Spec]:
+        spec = self.source.specs[name]
+        if (weight := self.weights.get(name)) is None:
+            return {name: spec}
+        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2 + weight.transposed:
+            raise BadTensorError(
+                f"{self.option} cannot quantize tensor {name!r}, which is {spec}",
+                remedy="pass it unquantized, in the shape that the model's configuration gives it",
+            )
+        return weight.specs(spec.shape)
+
+    def _convert(self, group: Group, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        for name, tensor in group.convert(whole):
+            if (weight := self.weights.get(name)) is None:
+                yield name, tensor
+                continue
+            live, values, scales = as_torch(tensor), [], []
+            for matrix in live.mT if weight.transposed else [live]:
+                box = Box.whole(matrix.shape)
+                factors = self.factors(name, self.peaks(name, matrix, box))
+                values.append(self.values(name, matrix, box, factors))
+                scales.append(weight.format.scales(factors))
+            specs = weight.specs(live.shape)
+            for key, each in ((weight.values, values), (weight.scales, scales)):
+                yield key, torch.stack(each).view(specs[key].shape) if weight.transposed else each[0]
+            yield from self.small_tensors(name).items()
+
+
+@contextlib.contextmanager
+def _naming(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ArithmeticError as error:
+        raise BadTensorError(f"tensor {name!r} {error}", remedy="check whether the training has diverged") from None

@@ -1,0 +1,218 @@
+"""Give each version the tensors and the configuration of the quantized checkpoint that engines serve.
+
+That checkpoint is the *reference*. A version takes from it only what training does not produce: calibrated scales, and
+draft layers or encoders that the trainer lacks. Every other tensor must come from the trainer.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from ....protocol.dtypes import FLOAT_BYTES
+from ....storage.checkpoint.lost_tensors import counted
+from ...errors import BadInputError
+from ..errors import BadTensorError
+from ..export.base import read_base
+from ..export.layers import ENCODER, is_draft
+from ..export.precision import choose_cast, is_auto, main_dtype
+from ..export.side_files import CONFIG, edited_config, local_copy
+from ..layout_check import Known, known_of
+from ..tensors.arrays import Cast, Raw
+from ..tensors.description import METADATA, Export, Group
+from ..tensors.stored import read, stored_in
+from .block_fp8 import BlockFp8
+from .quantizer import Quantizer
+from .recognition import CALIBRATED, Recognition, UnknownFormatError
+
+_MODELOPT: Final = "hf_quant_config.json"
+_HEAD: Final = re.compile(r"(.+\.)?lm_head\.weight")
+_UNTRAINED: Final = re.compile(rf"{CALIBRATED.pattern}|\.inv_freq$")
+_PROJECTOR: Final = re.compile(r"(mm|modal)_projector")
+
+
+class Reference:
+    """A quantized checkpoint. Its headers, small tensors and side files are read once. Raises BadInputError.
+
+    Args:
+        name: Its directory, or the ID of a cached Hugging Face model.
+        power_of_two: Make the scales of block FP8 powers of two, even if the checkpoint's are not.
+
+    Attributes:
+        served: The dtype and shape of each tensor that a trainer supplies, before quantization.
+        files: The configuration, tokenizer and other side files.
+    """
+
+    CONFIGS: Final = frozenset({CONFIG, _MODELOPT})
+    """The files that describe the format, which are always the reference's."""
+
+    def __init__(self, name: str | os.PathLike[str], *, power_of_two: bool = False) -> None:
+        directory = (
+            local_copy(os.fspath(name)) if isinstance(name, os.PathLike) or (name and isinstance(name, str)) else None
+        )
+        if directory is None:
+            raise BadInputError(
+                f"cannot quantize like {str(name)!r}: there is no such directory or downloaded model",
+                remedy="give the directory of the quantized checkpoint that the engines serve",
+            )
+        self.directory = directory.absolute()
+        base = read_base(self.directory, everything=True)
+        self.files = dict(base.files)
+        self._stored = stored_in(dict.fromkeys(base.paths.values()))
+        self._carried: dict[str, Raw] = {}
+        try:
+            self._config, scheme = self._settings()
+            found = Recognition(self._stored, scheme, power_of_two=power_of_two)
+        except UnknownFormatError as error:
+            raise UnknownFormatError(f"cannot quantize like {self.directory}: {error.detail}") from None
+        except (ValueError, TypeError, AttributeError) as error:
+            raise BadInputError(
+                f"cannot quantize like {self.directory}: its {CONFIG} is not valid: {error}", remedy="correct the file"
+            ) from None
+        self._weights = found.weights
+        self._check_weights(power_of_two=power_of_two)
+        if power_of_two and scheme["quant_method"] == "fp8":
+            self.files[CONFIG] = edited_config(
+                self.files[CONFIG], None, quantization_config=scheme | {"scale_fmt": "ue8m0"}
+            )
+        self._storing = {name: list(each.specs(found.shapes[name])) for name, each in found.weights.items()}
+        quantized = {key for keys in self._storing.values() for key in keys}
+        plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
+        self._dtype = main_dtype(plain) or "BF16"
+        self.served: Known = {**plain, **{name: (self._dtype, shape) for name, shape in found.shapes.items()}}
+        self._heads = frozenset(filter(_HEAD.fullmatch, plain if ties_head(self._config) else ()))
+        self._optional = [name for name in self.served if _UNTRAINED.search(name) or self._is_optional(name)]
+        absent = {*self._optional, *self._heads}
+        self._required = frozenset(self._storing.get(name, [name])[0] for name in self.served if name not in absent)
+        self._dtypes = {name: each.spec.dtype for name, each in self._stored.items() if each.spec.dtype in FLOAT_BYTES}
+
+    def cast(self, dtype: Any, keep: Sequence[str]) -> Cast:
+        """Return the cast to the reference's dtypes. Raises BadInputError if `dtype` or `keep` contradicts them."""
+        if dtype is not None and not is_auto(dtype) and Cast(dtype).name != self._dtype:
+            raise BadInputError(
+                f"dtype={dtype!r} contradicts {self.directory}, whose unquantized tensors are {self._dtype}",
+                remedy="leave the dtype out",
+            )
+        cast = choose_cast("auto", keep, self.served)
+        if kept := [name for pattern in cast.keep for name in fnmatch.filter(self._weights, pattern)]:
+            raise BadInputError(
+                f"keep exempts {counted(kept)} that {self.directory} quantizes",
+                remedy="narrow the pattern, or name a checkpoint that leaves them unquantized",
+            )
+        return cast
+
+    def side_files(self, own: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the reference's side files, with `own` in place of all but those that describe the format."""
+        return self.files | {path: data for path, data in own.items() if path not in self.CONFIGS}
+
+    def applied_to(self, export: Export, *, may_tie: bool = True) -> Export:
+        """Return the quantized view of an export that was planned with `cast`. Raises BadTensorError.
+
+        If the export has side files, they must come from `side_files`. With `may_tie`, a head that the reference
+        lacks is taken to be a copy of the embeddings.
+        """
+        extra = [name for name in export.specs if name not in self.served]
+        ignored = {name for name in extra if _UNTRAINED.search(name) or (may_tie and _HEAD.fullmatch(name))}
+        dropped = [name for name in extra if name not in ignored]
+        self._check(export, [name for name in dropped if not self._is_optional(name)])
+        source = _without(export, extra)
+        view = Quantizer(source, self._weights, self._required, has_reference=True).view()
+        lacking = [name for name in self._optional if name not in export.specs]
+        carried = [key for name in lacking for key in self._storing.get(name, [name])]
+        groups = [Group({}, [name], partial(self._carry, name)) for name in carried]
+        files = dict(export.side_files or self.files)
+        halves = known_of({name: spec for name, spec in source.specs.items() if name not in self._weights})
+        if {own := main_dtype(halves), self._dtype} == {"F16", "BF16"}:  # the cast does not convert between them
+            files[CONFIG] = edited_config(files[CONFIG], own)
+        return replace(
+            view,
+            groups=[*view.groups, *groups],
+            specs={**view.specs, **{name: self._stored[name].spec for name in carried}},
+            cast=replace(export.cast, per_tensor=self._dtypes),
+            metadata=METADATA,
+            side_files=files,
+            omitted=self._heads | ignored,
+            carried=tuple(name for name in carried if not _UNTRAINED.search(name)),
+            dropped=tuple(dropped),
+        )
+
+    def _settings(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the config.json and its `quantization_config`. Older ModelOpt releases keep that in another file."""
+        if not self._stored or CONFIG not in self.files:
+            raise BadInputError(
+                f"cannot quantize like {self.directory}: it lacks {CONFIG if self._stored else 'safetensors weights'}",
+                remedy="give a complete copy of the checkpoint that the engines serve",
+            )
+        config = json.loads(self.files[CONFIG])
+        scheme = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config")
+        if not scheme and _MODELOPT not in self.files:
+            raise BadInputError(
+                f"cannot quantize like {self.directory}: its {CONFIG} has no quantization_config",
+                remedy="name a quantized checkpoint, or publish without quantization",
+            )
+        is_modelopt = _MODELOPT in self.files or "quant_algo" in scheme
+        return config, {"quant_method": "modelopt" if is_modelopt else "an unnamed method", **(scheme or {})}
+
+    def _check_weights(self, *, power_of_two: bool) -> None:
+        if not self._weights:
+            raise UnknownFormatError(f"cannot quantize like {self.directory}: it has no quantized weight")
+        if power_of_two and not any(isinstance(each.format, BlockFp8) for each in self._weights.values()):
+            raise BadInputError(
+                f"fp8_power_of_two needs block FP8, which {self.directory} lacks", remedy="leave it out"
+            )
+
+    def _is_optional(self, name: str) -> bool:
+        return bool(is_draft(name, self._config) or ENCODER.search(name) or _PROJECTOR.search(name))
+
+    def _check(self, export: Export, unknown: Sequence[str]) -> None:
+        if any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in export.specs.items()) or any(
+            name in self._stored for name in unknown
+        ):
+            raise BadTensorError(
+                "the weights are quantized already", remedy="publish them as they are, or pass unquantized ones"
+            )
+        remedy = "name a quantized checkpoint of this model, and pass the tensors under its names"
+        if unknown:
+            raise BadTensorError(f"{self.directory} has no place for {counted(unknown)}", remedy=remedy)
+        for name, spec in export.specs.items():
+            if name in self.served and spec.shape != (shape := self.served[name][1]):
+                raise BadTensorError(
+                    f"tensor {name!r} has the shape {list(spec.shape)}, but {list(shape)} in {self.directory}",
+                    remedy=remedy,
+                )
+
+    def _carry(self, name: str, _: Mapping[str, Any]) -> Iterator[tuple[str, Raw]]:
+        if name not in self._carried:  # it stays in memory, so that the reference may be deleted
+            self._carried.update(read({name: self._stored[name]}))
+        yield name, self._carried[name]
+
+
+def ties_head(config: Mapping[str, Any]) -> bool | None:
+    """Return whether a config.json ties the head to the embeddings, or None if it does not say."""
+    return config.get("tie_word_embeddings", (config.get("text_config") or {}).get("tie_word_embeddings"))
+
+
+def _without(export: Export, names: Collection[str]) -> Export:
+    """Return an export that lacks some tensors."""
+    unwanted, groups = set(names), []
+    for group in export.groups:
+        kept = [name for name in group.outputs if name not in unwanted]
+        if len(kept) == len(group.outputs):
+            groups.append(group)
+        elif kept and group.views is not None:
+            groups.append(Group.of_views(*next(iter(group.inputs.items())), {name: group.views[name] for name in kept}))
+        elif kept:
+            groups.append(Group(group.inputs, kept, partial(_filtered, group, unwanted)))
+    return replace(
+        export, groups=groups, specs={name: each for name, each in export.specs.items() if name not in unwanted}
+    )
+
+
+def _filtered(group: Group, unwanted: Collection[str], whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    return (each for each in group.convert(whole) if each[0] not in unwanted)

@@ -1,0 +1,66 @@
+"""Quantize a saved checkpoint into a new directory, one tensor at a time."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from ....protocol.dtypes import FLOAT_BYTES
+from ....storage.checkpoint.file_kinds import is_weights
+from ....storage.checkpoint.lost_tensors import counted
+from ...errors import BadInputError
+from .. import ranks
+from ..errors import BadTensorError
+from ..export.side_files import CONFIG
+from ..file_cast import cast_spec
+from ..tensors.arrays import Raw, Reader
+from ..tensors.description import METADATA, Export, Group
+from ..tensors.shard_writer import SHARD_BYTES, Writer
+from ..tensors.stored import Stored, read, stored_in
+from .blocks import as_torch
+from .reference import Reference, ties_head
+
+
+def write_quantized(
+    reference: Reference, directory: Path, paths: Sequence[str], files: Path, dtype: Any, keep: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """Write the quantized weights and the reference's configuration to `files`. Raises BadInputError.
+
+    `paths` are the files of `directory` that are published. Return those that this has not replaced, and warnings.
+    The reference's other side files are left to the caller.
+    """
+    shards = [path for path in paths if path.endswith(".safetensors") and "/" not in path]
+    if not shards:
+        other = next(filter(is_weights, paths), "it")
+        raise BadInputError(f"cannot quantize {other}: {directory} has no safetensors file", remedy="convert it first")
+    stored, cast = stored_in(directory / path for path in shards), reference.cast(dtype, keep)
+    groups = [Group({}, [name], partial(_read, name, each)) for name, each in stored.items()]
+    specs = {name: cast_spec(name, each.spec, cast) for name, each in stored.items()}
+    export = reference.applied_to(Export(groups, specs, cast, METADATA), may_tie=_may_tie(directory))
+    assert export.quantization is not None
+    if absent := sorted(export.quantization.required - export.specs.keys()):
+        raise BadTensorError(
+            f"{directory} lacks {counted(absent)} of {reference.directory}",
+            remedy="name a quantized checkpoint of this model, and check that no file is missing or excluded",
+        )
+    writer = Writer(files, ".part", shard_bytes=SHARD_BYTES, reader=Reader(), cast=export.cast)
+    ranks.assemble(writer.write_planned(export.specs, export.tensors(), export.metadata), files)
+    for path in reference.CONFIGS & export.side_files.keys():
+        (files / path).write_bytes(export.side_files[path])
+    replaced = {*shards, *reference.CONFIGS, ranks.INDEX_NAME}
+    return [path for path in paths if path not in replaced], export.departures()
+
+
+def _may_tie(directory: Path) -> bool:
+    try:
+        return ties_head(json.loads((directory / CONFIG).read_bytes())) is not False
+    except (OSError, ValueError, AttributeError):  # a trainer's broadcast has only weights
+        return True
+
+
+def _read(name: str, stored: Stored, _: Mapping[str, Any]) -> Iterator[tuple[str, Raw | Any]]:
+    for _, raw in read({name: stored}):
+        yield name, as_torch(raw) if raw.dtype in FLOAT_BYTES and stored.spec.size_bytes else raw

@@ -1,0 +1,93 @@
+"""Describe how a checkpoint stores a quantized weight. This module does not import torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from math import prod
+from typing import Any, Protocol
+
+from ....protocol.dtypes import WIDTHS
+from ..tensors.arrays import Raw, Spec, shared_spec
+from ..tensors.boxes import Box
+
+
+class Format(Protocol):
+    """A number format in which each block of a matrix has one scale, which follows from the block's peak.
+
+    A *peak* is a largest magnitude. Blocks start at the first row and column, so the last ones may be partial.
+    """
+
+    @property
+    def block(self) -> tuple[int, int]:
+        """The rows and columns that share a scale."""
+
+    @property
+    def packing(self) -> int:
+        """How many neighbours in a row share a stored element."""
+
+    @property
+    def dtypes(self) -> tuple[str, str]:
+        """The safetensors dtypes of the values and of the scales."""
+
+    def factors(self, peaks: Any, global_gain: float | None, /) -> Any:
+        """Return what `values` and `scales` need to know about the blocks that have these FP32 peaks."""
+
+    def values(self, part: Any, box: Box, dtype: Any, factors: Any, global_gain: float | None, /) -> Any:
+        """Quantize a part of a matrix after a cast to `dtype`. `factors` are those of the blocks that it touches."""
+
+    def scales(self, factors: Any, /) -> Any:
+        """Return the scales as the checkpoint stores them."""
+
+
+@dataclass(frozen=True, slots=True)
+class GlobalScale:
+    """NVFP4's one FP32 scale for a whole weight, as the served checkpoint has it."""
+
+    name: str
+    shape: tuple[int, ...]
+    value: float
+    divides: bool
+    """compressed-tensors divides by it, and ModelOpt multiplies."""
+    family: str
+    """The same for weights that must keep equal global scales, because engines fuse them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Weight:
+    """The format of a quantized weight, and the names of the tensors that store it."""
+
+    format: Format
+    values: str
+    scales: str
+    global_scale: GlobalScale | None = None
+    constants: Mapping[str, Raw] = field(default_factory=dict)
+    """Tensors that training does not change, such as the calibrated scale of the layer's input."""
+    transposed: bool = False
+    """Whether the weight is a stack of experts that are stored transposed, with a dimension for the blocks."""
+
+    @property
+    def stored_block(self) -> tuple[int, int]:
+        """The rows and columns of the stored values that share a scale."""
+        return self.format.block[0], self.format.block[1] // self.format.packing
+
+    def unpacked(self, box: Box) -> Box:
+        """Return the box of the weight's matrix that a box of the stored values holds."""
+        return Box(*((row, column * self.format.packing) for row, column in box))
+
+    def specs(self, shape: Sequence[int]) -> dict[str, Spec]:
+        """Return all tensors that store a weight of this shape."""
+        values: tuple[int, ...]
+        if self.transposed:
+            grid: tuple[int, ...] = shape[0], shape[2], shape[1] // self.format.block[1]
+            values = *grid, self.stored_block[1]
+        else:
+            grid, values = Box.whole(shape).blocks(self.format.block).shape, (shape[0], shape[1] // self.format.packing)
+        specs = {self.values: _spec(self.format.dtypes[0], values), self.scales: _spec(self.format.dtypes[1], grid)}
+        if self.global_scale is not None:
+            specs[self.global_scale.name] = _spec("F32", self.global_scale.shape)
+        return specs | {name: _spec(each.dtype, each.shape) for name, each in self.constants.items()}
+
+
+def _spec(dtype: str, shape: tuple[int, ...]) -> Spec:
+    return shared_spec(dtype, shape, prod(shape) * WIDTHS[dtype], WIDTHS[dtype])

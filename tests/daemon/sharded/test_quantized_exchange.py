@@ -1,0 +1,106 @@
+"""Ranks that quantize their own shards like a served checkpoint give the bytes of one process."""
+
+import json
+import random
+from itertools import pairwise
+
+import pytest
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("compressed_tensors")
+
+# ruff: noqa: E402
+from quantized_checkpoints import write_quantized
+from safetensors.torch import save_file
+from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
+
+from patchswarm import BadTensorError
+from patchswarm.daemon.trainer.quantization.reference import Reference
+from patchswarm.daemon.trainer.tensors.description import Export, Group
+
+__all__ = ["small_slabs"]
+
+QUERY, KEY, DRAFT = (f"model.layers.{each}_proj.weight" for each in ("0.attn.q", "0.attn.k", "1.attn.o"))
+
+
+@pytest.fixture
+def whole():
+    return {name: torch.randn(12, 96).bfloat16() for name in (QUERY, KEY, DRAFT)} | {"norm": torch.ones(3).bfloat16()}
+
+
+@pytest.fixture
+def served(whole, tmp_path):
+    (plain := tmp_path / "plain").mkdir()
+    save_file(whole, plain / "model.safetensors")
+    (plain / "config.json").write_text(json.dumps({"num_hidden_layers": 1}))
+    return lambda name: Reference(write_quantized(plain, tmp_path / name, name))
+
+
+def tiles(tensor, ranks, rng, axis=-1):
+    """Cut a tensor in its first dimension, and in another at multiples of 8. Give each part to one or two ranks."""
+    held = [[] for _ in range(ranks)]
+    for rows in pairwise(sorted({0, len(tensor), rng.randrange(len(tensor))})):
+        for columns in pairwise(sorted({0, tensor.shape[axis], *rng.sample(range(8, tensor.shape[axis], 8), 2)})):
+            for rank in rng.sample(range(ranks), rng.randint(1, 2)):
+                held[rank].append(shard(tensor, rows, columns))
+    return held
+
+
+@pytest.mark.parametrize("quantize", [None, False, True])
+@pytest.mark.parametrize("name", ["fp8_compressed", "mxfp8", "nvfp4", "nvfp4_compressed", "mxfp4", "int4"])
+def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, quantize):
+    reference, rng = served(name), random.Random(f"{name} {quantize}")
+    trained = {key: each.float() + 0.01 * torch.randn(each.shape) for key, each in whole.items() if key != DRAFT}
+    trained[KEY][rng.randrange(12), rng.randrange(96)] = 9
+    held = {key: tiles(trained[key], 3, rng) for key in (QUERY, KEY)}
+    own = [{key: each[rank] for key, each in held.items()} | {"norm": trained["norm"]} for rank in range(3)]
+    job = Job([reference.applied_to(export_of(each)) for each in own], (0, 0, 1))
+    if quantize is not None:
+        job.copy(quantize)
+    assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
+
+
+def test_a_draft_layer_that_one_rank_trains_is_not_taken_from_the_served_checkpoint(whole, served):
+    reference, trained = served("nvfp4"), {name: 2 * each for name, each in whole.items()}
+    stages = [{QUERY: trained[QUERY]}, {name: trained[name] for name in (KEY, DRAFT, "norm")}]
+    job = Job([reference.applied_to(export_of(each)) for each in stages])
+    assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
+
+
+def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
+    pytest.importorskip("torch.distributed.tensor")
+    reference, (a, b) = served("nvfp4"), (3 * whole[QUERY]).chunk(2)
+    plain = export_of({QUERY: torch.cat([a, b]), KEY: whole[KEY]})
+
+    def export(rank):
+        inputs = {"a": dtensor(a, rank, 0), "b": dtensor(b, rank, 1)}
+        joined = Group(inputs, [QUERY], lambda each: [(QUERY, torch.cat([each["a"], each["b"]]))])
+        groups = [joined, Group.unchanged(KEY, dtensor(whole[KEY], rank, 1))]
+        return reference.applied_to(Export(groups, plain.specs, plain.cast, {}))
+
+    assert Job([export(0), export(1)]).run() == bytes_of(reference.applied_to(plain))
+
+
+@pytest.mark.parametrize("gatherer", [None, 0])
+def test_stacked_experts_are_quantized_where_they_are(served, gatherer):
+    folder, experts = served("mxfp4").directory, torch.randn(3, 64, 10)
+    stacked = {"experts.down_proj_blocks": (3, 10, 2, 16), "experts.down_proj_scales": (3, 10, 2)}
+    save_file({name: torch.zeros(each).byte() for name, each in stacked.items()}, folder / "model.safetensors")
+    reference, held = Reference(folder), tiles(experts, 2, random.Random(1), axis=1)
+    job = Job([reference.applied_to(export_of({"experts.down_proj": each})) for each in held], gatherer=gatherer)
+    assert job.run() == bytes_of(reference.applied_to(export_of({"experts.down_proj": experts})))
+
+
+def test_a_border_within_a_packed_element_is_refused(whole, served):
+    halves = [export_of({QUERY: shard(whole[QUERY], (0, 12), each)}) for each in ((0, 44), (44, 96))]
+    with pytest.raises(BadTensorError, match=r"q_proj.weight' has a shard at \[0:12, 0:44\], which splits 8 packed"):
+        Job(list(map(served("int4").applied_to, halves)))
+
+
+def test_a_value_that_is_not_finite_stops_every_rank(whole, served):
+    reference = served("nvfp4")
+    whole[QUERY][0, 90] = torch.inf
+    halves = [export_of({QUERY: shard(whole[QUERY], (0, 12), each)}) for each in ((0, 48), (48, 96))]
+    first, second = Job(list(map(reference.applied_to, halves))).attempt()
+    assert "rank 1 failed" in str(first)
+    assert "NaN or infinite" in str(second)

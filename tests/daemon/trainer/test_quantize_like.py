@@ -1,0 +1,318 @@
+"""With `quantize_like`, each version has the format of the checkpoint that the engines serve."""
+
+import copy
+import json
+import shutil
+import sys
+
+import pytest
+from support.hf_models import torch
+from support.local_service import STREAM
+from support.trainer_head import tensors_of
+
+pytest.importorskip("compressed_tensors")
+
+import transformers
+from click.testing import CliRunner
+from quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_quantized
+from safetensors.torch import save_file
+
+from patchswarm import BadTensorError, Publisher
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.trainer.quantization.reference import Reference
+
+SIZES = {"vocab_size": 64, "hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 1}
+SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64}
+ATTENTION = "model.layers.0.self_attn"
+QUERY, OUTPUT = f"{ATTENTION}.q_proj", f"{ATTENTION}.o_proj"
+
+
+def new_model(seed=0, **settings):
+    torch.manual_seed(seed)
+    config = transformers.Qwen3MoeConfig(**SIZES, num_experts=2, num_experts_per_tok=1, moe_intermediate_size=64)
+    config.update(settings)
+    return transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+
+
+@pytest.fixture
+def model(tmp_path):
+    model = new_model()
+    model.save_pretrained(tmp_path / "plain")
+    return model
+
+
+@pytest.fixture
+def served(model, tmp_path):
+    return lambda name: write_quantized(tmp_path / "plain", tmp_path / name, name)
+
+
+def saved(model, folder):
+    model.save_pretrained(folder)
+    return read_tensors(folder)
+
+
+def step(model, size=2e-5):
+    with torch.no_grad():
+        for each in model.parameters():
+            each.add_(size * torch.randn_like(each))
+    return model
+
+
+def edit(folder, tensors=None, **scheme):
+    """Change a checkpoint's tensors and its quantization_config. None removes a tensor."""
+    changed = {name: each for name, each in (read_tensors(folder) | (tensors or {})).items() if each is not None}
+    save_file(changed, folder / "model.safetensors", {"format": "pt"})
+    config = json.loads((folder / "config.json").read_text())
+    config["quantization_config"] |= scheme
+    (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+def layout(folder):
+    return {name: each[:2] for name, each in tensors_of(folder).items()}
+
+
+def error_of(weights, plain):
+    return float(sum((each - plain[name].float()).square().sum() for name, each in weights.items()))
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_other_weights_come_out_as_an_independent_quantizer_writes_them(publisher, head, served, tmp_path, name):
+    reference, trained = served(name), step(new_model(), 1e-3)
+    with torch.no_grad():
+        trained.get_submodule(QUERY).weight[0, :64] = 0
+    plain = saved(trained, tmp_path / "trained")
+    publisher.publish_model(trained.float(), quantize_like=reference)
+
+    assert layout(head.path()) == layout(reference)
+    assert (head.path() / "config.json").read_bytes() == (reference / "config.json").read_bytes()
+    assert publisher.last.warnings == []
+    ours, stored = read_dequantized(head.path(), name), read_tensors(head.path())
+    theirs = read_dequantized(write_quantized(tmp_path / "trained", tmp_path / "theirs", name), name)
+    assert len(ours) == 10
+    assert error_of(ours, plain) == pytest.approx(error_of(theirs, plain), rel=0.02)
+    assert not ours[f"{QUERY}.weight"][0, :64].any()
+    assert all(torch.equal(stored[key], each) for key, each in plain.items() if key not in ours)
+    if name.startswith(("int4", "mxfp8")):  # these have no ties to break, and no global scale to keep
+        assert all(torch.equal(ours[key], theirs[key]) for key in ours)
+
+
+@pytest.mark.parametrize("name", ["fp8_ue8m0", "mxfp8", "mxfp4", "nvfp4", "nvfp4_compressed", "int4_qat"])
+def test_weights_that_were_dequantized_from_the_served_ones_stay_the_same(publisher, head, served, tmp_path, name):
+    reference = served(name)
+    weights = read_dequantized(reference, name)
+    publisher.publish(read_tensors(tmp_path / "plain") | weights, quantize_like=reference)
+    assert all(torch.equal(each, weights[key]) for key, each in read_dequantized(head.path(), name).items())
+
+
+@pytest.mark.parametrize("name", ["fp8", "fp8_compressed", "mxfp8_compressed", "nvfp4_compressed", "mxfp4", "int4"])
+def test_transformers_loads_a_version(publisher, head, tmp_path, name):
+    torch.manual_seed(0)
+    config = transformers.Qwen3Config(**SIZES | {"num_key_value_heads": 2}, tie_word_embeddings=True)
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+    model.save_pretrained(tmp_path / "plain")
+    reference = write_quantized(tmp_path / "plain", tmp_path / "served", name)
+    publisher.publish_model(step(model, 2e-3), quantize_like=reference)
+
+    model.load_state_dict(read_dequantized(head.path(), name), strict=False)
+    loaded, tokens = transformers.AutoModelForCausalLM.from_pretrained(head.path()), torch.arange(16)[None]
+    torch.testing.assert_close(loaded(tokens).logits, model(tokens).logits, atol=0.01, rtol=0.02)
+
+
+def test_the_stacked_experts_of_gpt_oss_are_read_back_by_transformers(publisher, head, tmp_path):
+    from transformers.integrations.mxfp4 import convert_moe_packed_tensors
+
+    config = transformers.GptOssConfig(**SIZES | {"intermediate_size": 96}, num_local_experts=3, num_experts_per_tok=1)
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+    tensors = saved(model, reference := tmp_path / "served")
+    experts = {name: tensors.pop(name) for name in list(tensors) if name.endswith("_proj")}
+    for name, (count, inputs, outputs) in ((name, each.shape) for name, each in experts.items()):
+        tensors[f"{name}_blocks"] = torch.zeros(count, outputs, inputs // 32, 16, dtype=torch.uint8)
+        tensors[f"{name}_scales"] = torch.zeros(count, outputs, inputs // 32, dtype=torch.uint8)
+    save_file(tensors, reference / "model.safetensors")
+    config.quantization_config = {"quant_method": "mxfp4"}
+    (reference / "config.json").write_text(json.dumps(config.to_dict()))
+
+    publisher.publish_model(model, quantize_like=reference)
+    stored = read_tensors(head.path())
+    assert layout(head.path()) == layout(reference)
+    for name, weight in experts.items():
+        back = convert_moe_packed_tensors(stored[f"{name}_blocks"], stored[f"{name}_scales"])
+        assert (back - weight).float().norm() < 0.13 * weight.float().norm()
+
+
+@pytest.mark.parametrize("name", ["fp8", "mxfp8", "nvfp4", "mxfp4", "int4"])
+def test_every_way_to_publish_gives_the_same_version_and_a_step_is_small(
+    publisher, head, model, served, tmp_path, name
+):
+    reference, masters = served(name), step(model.float())
+    publisher.publish(reference)
+    publisher.publish_model(masters, quantize_like=reference)
+    tensors = saved(masters, tmp_path / "masters")
+    publisher.publish_model_async(masters, quantize_like=str(reference)).result()
+    publisher.publish(tensors, quantize_like=reference)
+    publisher.publish_async(tensors, quantize_like=reference).result()
+    publisher.publish(tmp_path / "masters", quantize_like=reference, dtype="bfloat16")
+    arguments = ["publish", str(tmp_path / "masters"), "--stream", STREAM, "--quantize-like", str(reference)]
+    result = CliRunner().invoke(main, [*arguments, "--socket", str(head.socket), "--json"])
+    assert json.loads(result.stdout)["changed_elements"] == 0
+    assert publisher.last.changed_elements == 0
+    assert (head.path() / "config.json").read_bytes() == (reference / "config.json").read_bytes()
+    assert layout(head.path()) == layout(reference)
+
+    publisher.publish_model(masters, quantize_like=reference)
+    assert publisher.last.changed_elements == 0
+    publisher.publish_model(step(masters, 1e-6), quantize_like=reference)
+    assert 0 < publisher.last.patch_bytes < publisher.last.full_bytes / 20
+
+
+def test_one_step_becomes_two_streams(head, staging, model, served, tmp_path):
+    references = {name: served(name) for name in ("fp8_ue8m0", "nvfp4")}
+    publishers = {name: Publisher(f"policy-{name}", client=head.client, staging=staging) for name in references}
+    for _ in range(2):
+        plain = saved(step(model, 1e-3), tmp_path / "trained")
+        for name, publisher in publishers.items():
+            publisher.publish_model_async(model, quantize_like=references[name], label="step")
+    for name, publisher in publishers.items():
+        assert publisher.flush() == 2
+        with head.client.lease(publisher.stream) as lease:
+            assert layout(lease.path) == layout(references[name])
+            errors = [error_of(read_dequantized(each, name), plain) for each in (lease.path, references[name])]
+        assert errors[0] < 0.8 * errors[1]
+
+
+@pytest.mark.parametrize(("name", "key"), [("nvfp4", "weight_scale_2"), ("nvfp4_compressed", "weight_global_scale")])
+def test_a_global_scale_stays_until_a_value_no_longer_fits(head, staging, model, served, tmp_path, name, key):
+    reference = served(name)
+    before, weight = read_tensors(reference), model.get_submodule(QUERY).weight
+    peak = max(model.get_submodule(f"{ATTENTION}.{each}_proj").weight.abs().max() for each in "qkv").item()
+
+    def published(largest):
+        with torch.no_grad():
+            weight[3, 5] = -largest
+        Publisher(STREAM, client=head.client, staging=staging).publish_model(model, quantize_like=reference)
+        after = read_tensors(head.path())
+        assert read_dequantized(head.path(), name)[f"{QUERY}.weight"][3, 5] == pytest.approx(-largest, rel=1 / 7)
+        ratios = {each: float(after[each] / before[each]) for each in before if each.endswith(("_2", "l_scale"))}
+        return {each: ratio ** (1 if name == "nvfp4" else -1) for each, ratio in ratios.items() if ratio != 1}
+
+    assert published(1.15 * peak) == {}
+    assert published(1.2 * peak) == published(2.3 * peak) == {f"{ATTENTION}.{each}_proj.{key}": 2 for each in "qkv"}
+    assert set(published(2.4 * peak).values()) == {4}
+
+
+def test_a_global_scale_that_is_far_too_large_shrinks(publisher, head, model, served, tmp_path):
+    reference = edit(served("nvfp4"), {f"{OUTPUT}.weight_scale_2": torch.tensor(1.0)})
+    publisher.publish_model(model, quantize_like=reference)
+    weight = model.get_submodule(OUTPUT).weight.float()
+    assert (read_dequantized(head.path(), "nvfp4")[f"{OUTPUT}.weight"] - weight).norm() < 0.1 * weight.norm()
+
+
+def test_scales_of_block_fp8_can_become_powers_of_two(publisher, head, model, served):
+    publisher.publish_model(model, quantize_like=served("fp8"), fp8_power_of_two=True)
+    assert read_tensors(head.path())[f"{QUERY}.weight_scale_inv"].frexp().mantissa == 0.5
+    assert json.loads((head.path() / "config.json").read_text())["quantization_config"]["scale_fmt"] == "ue8m0"
+    with pytest.raises(BadInputError, match="fp8_power_of_two needs block FP8"):
+        publisher.publish_model(model, quantize_like=served("int4"), fp8_power_of_two=True)
+
+
+@pytest.mark.parametrize("source", ["model", "folder"])
+def test_what_training_does_not_produce_comes_from_the_served_checkpoint(
+    publisher, head, model, served, tmp_path, source
+):
+    reference = served("nvfp4")
+    draft = {name.replace(".0.", ".1."): each for name, each in read_tensors(reference).items() if QUERY in name}
+    edit(reference, draft | {f"{ATTENTION}.k_scale": torch.tensor(0.3), f"{QUERY}.input_scale": torch.tensor(0.7)})
+    (reference / "hf_quant_config.json").write_text("{}")
+    (reference / "tokenizer_config.json").write_text("{}")
+    saved(step(model, 1e-3), tmp_path / "trained")
+    publish, what = (publisher.publish_model, model) if source == "model" else (publisher.publish, tmp_path / "trained")
+    publish(what, quantize_like=reference)
+
+    ours, theirs = tensors_of(head.path()), tensors_of(reference)
+    assert ours.keys() == theirs.keys()
+    assert all(ours[name] == theirs[name] for name in (*draft, f"{ATTENTION}.k_scale", f"{QUERY}.input_scale"))
+    assert ours[f"{QUERY}.weight"] != theirs[f"{QUERY}.weight"]
+    assert {each.name for each in head.path().iterdir()} == {each.name for each in reference.iterdir()}
+    (warning,) = publisher.last.warnings
+    assert "the trainer lacks 3 tensors" in warning
+    assert "layers.1.self_attn.q_proj" in warning
+
+
+def test_a_draft_layer_that_is_not_served_is_left_out_with_a_warning(publisher, head, served, tmp_path):
+    reference = served("int4")
+    publisher.publish(read_tensors(tmp_path / "plain") | {"mtp.fc.weight": torch.ones(2, 2)}, quantize_like=reference)
+    assert layout(head.path()) == layout(reference)
+    assert "mtp.fc.weight" in publisher.last.warnings[0]
+
+
+def test_a_tied_head_is_neither_stale_nor_lost(publisher, head, model, served, tmp_path):
+    tied = new_model(1, tie_word_embeddings=True)
+    publisher.publish_model(tied, quantize_like=(reference := served("int4")))
+    assert torch.equal(read_tensors(head.path())["lm_head.weight"], tied.model.embed_tokens.weight)
+
+    headless = edit(shutil.copytree(reference, tmp_path / "headless"), {"lm_head.weight": None})
+    for publish, untied in ((publisher.publish_model, model), (publisher.publish, tmp_path / "plain")):
+        with pytest.raises(BadTensorError, match=r"has no place for .*lm_head.weight"):
+            publish(untied, quantize_like=headless)
+    copies = {name: each.clone() for name, each in read_tensors(tmp_path / "plain").items()}
+    publisher.publish(copies, quantize_like=headless)
+    assert layout(head.path()) == layout(headless)
+
+
+@pytest.mark.parametrize(
+    ("name", "tensors", "scheme", "message"),
+    [
+        ("int4", {}, {"quant_method": "awq"}, "quantized with awq"),
+        ("int4", {}, {"quant_method": "bitsandbytes"}, "quantized with bitsandbytes"),
+        ("int4", {}, {"transform_config": {"config_groups": {}}}, "rotated"),
+        ("int4", {}, {"config_groups": {"0": {"weights": {"num_bits": 8}}}}, "does not hold integers of 4 bits"),
+        ("int4", {"weight_shape": torch.tensor([128, 64])}, {}, r"does not hold \[128, 64\] values of 4 bits"),
+        ("int4", {"weight_zero_point": torch.zeros(16, 4)}, {}, "asymmetric groups"),
+        ("int4", {"weight_g_idx": torch.zeros(128)}, {}, "reordered groups"),
+        ("nvfp4", {"pre_quant_scale": torch.ones(128)}, {}, "q_proj.pre_quant_scale"),
+        ("nvfp4", {"weight_scale_2": None}, {}, "has no global scale"),
+        ("nvfp4", {"weight_scale_2": torch.tensor(0.0)}, {}, "not one positive number"),
+        ("nvfp4", {"weight_scale": None}, {}, "without scales of a known format"),
+        ("fp8", {"weight_scale_inv": torch.ones(128, 1)}, {}, "one scale per channel"),
+        ("fp8", {"weight_scale_inv": torch.ones(())}, {}, "one scale per tensor"),
+        ("fp8", {"weight": torch.ones(128, 128)}, {}, "not compressed"),
+        ("fp8", {}, {"config_groups": 3}, "config.json is not valid"),
+    ],
+)
+def test_an_unknown_format_is_refused_by_name(served, name, tensors, scheme, message):
+    reference = edit(served(name), {f"{QUERY}.{key}": each for key, each in tensors.items()}, **scheme)
+    with pytest.raises(BadInputError, match=f"cannot quantize like {reference}: .*{message}"):
+        Reference(reference)
+
+
+def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, tmp_path, monkeypatch):
+    reference, plain = served("mxfp4"), read_tensors(tmp_path / "plain")
+    weight = f"{QUERY}.weight"
+    less = {name: each for name, each in plain.items() if name != weight}
+    save_file(less, shutil.copytree(tmp_path / "plain", tmp_path / "less") / "model.safetensors")
+    mistakes = [
+        (plain, {"quantize_like": tmp_path / "absent"}, "no such directory"),
+        (plain, {"quantize_like": ""}, "no such directory"),
+        (plain, {"quantize_like": tmp_path / "plain"}, "has no quantization_config"),
+        (plain, {"dtype": "float16"}, "contradicts"),
+        (plain, {"keep": ["*q_proj*"]}, "keep exempts .*q_proj"),
+        (less, {}, "lacks .*q_proj"),
+        (tmp_path / "less", {}, "lacks .*q_proj"),
+        (reference, {}, "quantized already"),
+        (iter(plain.items()), {}, "iterator"),
+        (plain | {"score.weight": torch.ones(1, 128)}, {}, "no place for .*score.weight"),
+        (plain | {weight: torch.ones(64, 128)}, {}, r"has the shape \[64, 128\], but \[128, 128\]"),
+        (plain | {weight: plain[weight] / 0}, {}, "q_proj.weight' has NaN or infinite values"),
+    ]
+    for source, options, message in mistakes:
+        with pytest.raises(BadInputError, match=message):
+            publisher.publish(source, **{"quantize_like": reference} | options)
+    with pytest.raises(BadInputError, match="both choose a format"):
+        publisher.publish_model(copy.deepcopy(model), quantize_like=reference, fp8_block=128)
+    monkeypatch.setitem(sys.modules, "compressed_tensors.quantization", None)
+    with pytest.raises(BadInputError, match="MXFP4 needs a recent compressed-tensors") as raised:
+        Reference(reference)
+    assert "patchswarm[quantize]" in raised.value.remedy
+    assert publisher.publish_model(model, quantize_like=served("fp8")) == 1
