@@ -228,6 +228,8 @@ def real_engine(tmp_path_factory):
                     environment |= VLLM_REPLICAS
                 if setup == "vllm-storing":
                     environment["VLLM_ENABLE_RESPONSES_API_STORE"] = "1"
+                if setup == "sglang-vision":
+                    environment["CPU_VISION"] = "1"
                 if setup.endswith("full-gpu"):
                     environment["FULL_GPU"] = "1"
                 if setup.endswith("watchdog"):

@@ -205,7 +205,9 @@ def _write_entry_points(folder: Path) -> Path:
     for name in ("damage", "reloads", "mtp_draft", *(on_cpu if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
-    for name in ("damage", "reloads", *(("mtp_draft", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
+    sglang_on_cpu = "mtp_draft", "cpu_parallel", "cpu_routing", "cpu_vision"
+    for name in ("damage", "reloads", *(sglang_on_cpu if device() == "cpu" else ())):
+        shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["sglang.srt.plugins"][name] = f"{name}:register_sglang"
     lines = []
     for group, points in project["entry-points"].items():

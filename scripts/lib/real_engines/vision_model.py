@@ -18,8 +18,8 @@ TOKEN_PIXELS: Final = 32
 
 _TEMPLATE: Final = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role + '\\n' }}{% if m.content is string %}{{ m.content }}{% else %}"
-    "{% for part in m.content %}{{ '<|vision_start|><|image_pad|><|vision_end|>' if part.type == 'image' else part.text }}"
-    "{% endfor %}{% endif %}{{ '<|im_end|>\\n' }}{% endfor %}"
+    "{% for part in m.content %}{{ '<|vision_start|><|image_pad|><|vision_end|>' if part.type == 'image' "
+    "else part.text }}{% endfor %}{% endif %}{{ '<|im_end|>\\n' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
 )
 
@@ -49,9 +49,9 @@ def write_vision_model(folder: Path) -> Path:
     write_tokenizer(folder, *(f"<|{name}|>" for name in _SPECIAL))
     tokenizer = json.loads((folder / "tokenizer_config.json").read_text())
     processor = {
-        "processor_class": "Qwen3VLProcessor", "patch_size": TOKEN_PIXELS // 2, "merge_size": 2, "temporal_patch_size": 2,
+        "processor_class": "Qwen3VLProcessor", "patch_size": TOKEN_PIXELS // 2, "merge_size": 2,
         "size": {"shortest_edge": 4 * TOKEN_PIXELS**2, "longest_edge": 64 * TOKEN_PIXELS**2},
-        "image_mean": [0.5] * 3, "image_std": [0.5] * 3,
+        "image_mean": [0.5] * 3, "image_std": [0.5] * 3, "temporal_patch_size": 2,
     }  # fmt: skip
     files = {
         "tokenizer_config": tokenizer | {"eos_token": "<|im_end|>", "chat_template": _TEMPLATE},
