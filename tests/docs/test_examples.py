@@ -47,9 +47,20 @@ async def machine(root):
             await asyncio.to_thread(machine.close)
 
 
+def write_served_checkpoints(folder):
+    from quantized_checkpoints import write_quantized
+    from support.fp8_bases import deepseek
+
+    deepseek().save_pretrained(folder / "bf16")
+    for name in ("fp8", "nvfp4"):
+        write_quantized(folder / "bf16", folder / name, name)
+
+
 @pytest.mark.parametrize("name", sorted(EXAMPLES))
-async def test_every_example_of_the_page_runs_as_it_stands(machine, name):
+async def test_every_example_of_the_page_runs_as_it_stands(machine, root, name):
     left_out = []
+    if name == "docs/trainers.md" and importlib.util.find_spec("torch"):
+        await asyncio.to_thread(write_served_checkpoints, root / "checkpoints")
     for block in Page(name).blocks:
         if block.language not in {"sh", "python"} or not isinstance(run := plan_of(block), Run):
             continue

@@ -48,8 +48,8 @@ _KERNELS = [
         ORDINARY,
         """abs add all amax amin aminmax any count_nonzero eq equal flip gather ge getitem gt index index_add index_copy
         index_fill index_put index_select isfinite isinf isnan le logical_and logical_not logical_or lt masked_fill
-        masked_select max maximum min minimum mul nan_to_num ne nonzero pad repeat_interleave roll scatter setitem sign
-        sort sum take truediv unique where""",
+        masked_select max maximum min minimum mul nan_to_num ne nonzero pad repeat_interleave roll scatter scatter_add
+        setitem sign signbit sort sum take truediv unique where""",
     ),
     (
         FLOATS | INTEGERS,

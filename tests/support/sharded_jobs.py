@@ -92,6 +92,15 @@ def publish_async(job, **options):
     return job.publisher.last
 
 
+def publish_to_streams(job, references):
+    """Publish the same weights to several streams at once, each like its own quantized checkpoint."""
+    job.publishers = getattr(job, "publishers", {})
+    for stream, reference in references.items():
+        publisher = job.publishers.setdefault(stream, Publisher(stream))
+        publisher.publish_model_async(job.model, quantize_like=reference, timeout_s=120)
+    return [job.publishers[stream].flush() and job.publishers[stream].last for stream in references]
+
+
 def begin_async(job):
     job.publisher.publish_model_async(job.model, dtype="bfloat16", timeout_s=120)
 

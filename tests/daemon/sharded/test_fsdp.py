@@ -23,6 +23,7 @@ from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
 
 transformers = pytest.importorskip("transformers")
 
+from quantized_checkpoints import write_quantized  # noqa: E402
 from support import fp8_bases  # noqa: E402
 from support import sharded_jobs as jobs  # noqa: E402
 
@@ -164,6 +165,31 @@ def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluste
         result = four.run(publish, dtype="auto", fp8_block=fp8_bases.BLOCK)[0]
         assert result.warnings == []
         cluster.check(result, reference=base)
+
+
+@pytest.mark.parametrize("start", ["start_built", "start_shards"])
+def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cluster, four, start):
+    pytest.importorskip("compressed_tensors")
+    plain, streams = cluster.folder(), {f"{each}-{start[6:]}": cluster.folder() for each in ("hopper", "blackwell")}
+    fp8, nvfp4 = streams.values()
+    fp8_bases.deepseek().save_pretrained(plain)
+    fp8_bases.save_fp8_base(fp8, draft=True)
+    write_quantized(plain, nvfp4, "nvfp4")
+    outgrown = "model.layers.1.self_attn.o_proj.weight_scale_2"
+    edit_weights(nvfp4, lambda tensors: {outgrown: tensors[outgrown] / 3})
+    four.run(getattr(jobs, start), "unused", plain, plain if start == "start_shards" else fp8_bases.deepseek)
+
+    for version in (1, 2):
+        results = four.run(jobs.publish_to_streams, streams)[0]
+        assert [each.version for each in results] == [version] * 2
+    assert [each.patch_bytes for each in results] == [0, 0]
+    assert fp8_bases.DRAFT in "".join(results[0].warnings)
+    assert results[1].warnings == []
+    cluster.check(results[0], reference=fp8)
+    alone = Publisher(f"alone-{start[6:]}", client=cluster.head.client)
+    alone.publish(plain, quantize_like=nvfp4)
+    with alone.client.lease(alone.stream) as lease:
+        cluster.check(results[1], reference=lease.path)
 
 
 def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):

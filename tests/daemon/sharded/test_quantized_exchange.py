@@ -12,6 +12,7 @@ pytest.importorskip("compressed_tensors")
 # ruff: noqa: E402
 from quantized_checkpoints import write_quantized
 from safetensors.torch import save_file
+from support.pretend_cuda import pretend_cuda
 from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 
 from patchswarm import BadTensorError
@@ -58,6 +59,18 @@ def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, 
     if quantize is not None:
         job.copy(quantize)
     assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
+
+
+@pytest.mark.parametrize("name", ["mxfp8", "nvfp4", "mxfp4", "int4"])
+def test_shards_on_a_device_are_quantized_there(whole, served, name):
+    reference = served(name)
+    with pretend_cuda():
+        held = {key: tiles(whole[key].cuda(), 2, random.Random(3)) for key in (QUERY, KEY)}
+        own = [{key: each[rank] for key, each in held.items()} for rank in (0, 1)]
+        job = Job([reference.applied_to(export_of(each)) for each in own])
+        job.copy(quantize=True)
+        written = job.run()
+    assert written == bytes_of(reference.applied_to(export_of({key: whole[key] for key in held})))
 
 
 def test_a_draft_layer_that_one_rank_trains_is_not_taken_from_the_served_checkpoint(whole, served):

@@ -19,8 +19,11 @@ from safetensors.torch import save_file
 
 from patchswarm import BadTensorError, Publisher
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.trainer.quantization.reference import Reference
+from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
+from patchswarm.daemon.trainer.watch.watcher_state import open_record
 
 SIZES = {"vocab_size": 64, "hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 1}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64}
@@ -156,30 +159,45 @@ def test_every_way_to_publish_gives_the_same_version_and_a_step_is_small(
     publisher.publish(tmp_path / "masters", quantize_like=reference, dtype="bfloat16")
     arguments = ["publish", str(tmp_path / "masters"), "--stream", STREAM, "--quantize-like", str(reference)]
     result = CliRunner().invoke(main, [*arguments, "--socket", str(head.socket), "--json"])
-    assert json.loads(result.stdout)["changed_elements"] == 0
-    assert publisher.last.changed_elements == 0
-    assert (head.path() / "config.json").read_bytes() == (reference / "config.json").read_bytes()
+    assert json.loads(result.stdout)["version"] == 7
     assert layout(head.path()) == layout(reference)
+    for version in range(3, 8):
+        assert tensors_of(head.path(version)) == tensors_of(head.path(2))
+        assert (head.path(version) / "config.json").read_bytes() == (reference / "config.json").read_bytes()
 
-    publisher.publish_model(masters, quantize_like=reference)
-    assert publisher.last.changed_elements == 0
     publisher.publish_model(step(masters, 1e-6), quantize_like=reference)
-    assert 0 < publisher.last.patch_bytes < publisher.last.full_bytes / 20
+    before, after = (b"".join(each[2] for _, each in sorted(tensors_of(head.path(n)).items())) for n in (7, 8))
+    assert 0 < sum(old != new for old, new in zip(before, after, strict=True)) < 0.02 * len(before)
 
 
-def test_one_step_becomes_two_streams(head, staging, model, served, tmp_path):
-    references = {name: served(name) for name in ("fp8_ue8m0", "nvfp4")}
-    publishers = {name: Publisher(f"policy-{name}", client=head.client, staging=staging) for name in references}
-    for _ in range(2):
-        plain = saved(step(model, 1e-3), tmp_path / "trained")
-        for name, publisher in publishers.items():
-            publisher.publish_model_async(model, quantize_like=references[name], label="step")
-    for name, publisher in publishers.items():
-        assert publisher.flush() == 2
-        with head.client.lease(publisher.stream) as lease:
-            assert layout(lease.path) == layout(references[name])
-            errors = [error_of(read_dequantized(each, name), plain) for each in (lease.path, references[name])]
-        assert errors[0] < 0.8 * errors[1]
+async def test_watch_quantizes_folders_that_have_only_weights(head, model, served, tmp_path):
+    reference, out, said = served("nvfp4"), tmp_path / "out", []
+    plain = saved(step(model, 1e-3), tmp_path / "trained")
+    for name, tensors in (("step_1", plain | {"score.weight": torch.ones(1, 128)}), ("step_2", plain)):
+        (out / name).mkdir(parents=True)
+        save_file(tensors, out / name / "model.safetensors")
+        (out / name / "STABLE").touch()
+    options = Options(directory=out, stream=STREAM, staging=tmp_path / "staging", reference=Reference(reference))
+    with open_record(tmp_path / "state", STREAM, out) as record:
+        async with AsyncClient(head.socket) as client:
+            watcher = Watcher(options, client, head.client, record, said.append)
+            while await watcher.step():
+                pass
+
+    assert [(each.event, each.folder) for each in said] == [("refused", "step_1"), ("published", "step_2")]
+    assert layout(head.path()) == layout(reference)
+    assert (head.path() / "config.json").read_bytes() == (reference / "config.json").read_bytes()
+    ours, stale = (error_of(read_dequantized(each, "nvfp4"), plain) for each in (head.path(), reference))
+    assert ours < 0.8 * stale
+
+
+@pytest.mark.parametrize("command", ["publish", "watch"])
+def test_a_command_refuses_an_unknown_format_at_once(head, served, tmp_path, command):
+    reference = edit(served("int4"), quant_method="gptq")
+    arguments = [command, str(tmp_path / "plain"), "--stream", STREAM, "--socket", str(head.socket)]
+    result = CliRunner().invoke(main, [*arguments, "--quantize-like", str(reference)])
+    assert result.exit_code == Exit.BAD_INPUT
+    assert "quantized with gptq" in result.stderr
 
 
 @pytest.mark.parametrize(("name", "key"), [("nvfp4", "weight_scale_2"), ("nvfp4_compressed", "weight_global_scale")])
