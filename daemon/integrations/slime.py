@@ -7,6 +7,8 @@ hosts that run `patchswarm write-deltas`. docs/frameworks/slime.md lists the fla
 from __future__ import annotations
 
 import contextlib
+import logging
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -22,6 +24,21 @@ from .settings import Settings, global_rank, settings_of, wait_s
 from .shard_updater import Framework, install
 
 _POLL_S: Final = 0.05
+_TRACKER: Final = "latest_checkpointed_iteration.txt"
+_LOG: Final = logging.getLogger("patchswarm")
+_DETERMINISTIC: Final = "enable_deterministic_inference"
+_RESULT_SETTINGS: Final = (
+    "context_length",
+    "dtype",
+    _DETERMINISTIC,
+    "enable_fp32_lm_head",
+    "json_model_override_args",
+    "kv_cache_dtype",
+    "mamba_ssm_dtype",
+    "quantization",
+    "rl_on_policy_target",
+)
+"""Settings of SGLang that change what it samples, and that slime does not compare with an external engine's."""
 _SLIME: Final = Framework("slime", "update_weight_from_disk_delta", ("update_weight_mode", "delta"), False)
 _MILES: Final = Framework(
     "miles", "update_weight_from_distributed.delta", ("update_weight_transfer_mode", "disk-delta"), True
@@ -36,6 +53,8 @@ def publish_from_shards(args: Any) -> None:
     """
     framework = _MILES if hasattr(args, _MILES.mode[0]) else _SLIME
     settings = settings_of(args)
+    if global_rank() == 0:
+        _warn_of_host_settings(args)
 
     def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
         is_first, previous = publisher.last is None and global_rank() == 0, None
@@ -63,6 +82,8 @@ def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any])
     previous = _latest_number(settings)
     if number_of(folder.name) is None and not files_below(folder):
         base = str(args.hf_checkpoint)
+        _warn_of_host_settings(args)
+        _warn_of_stale_base(args)
         version = settings.publisher().publish(base, label=folder_name(0), base=settings.register_base)
     elif is_delta(folder):
         return _publish_delta(settings, folder)
@@ -88,6 +109,38 @@ def wait_for_weights(source_dir: str, target_version: int) -> None:
                 remedy=f"check that 'patchswarm write-deltas {source_dir}' is running",
             )
         time.sleep(_POLL_S)
+
+
+def _warn_of_host_settings(args: Any) -> None:
+    """Compare the trainer's --sglang-… flags with the settings that slime has read from a host."""
+    for engine in getattr(args, "rollout_external_engine_infos", None) or ():
+        host = engine.get("server_info", {})
+        for name in _RESULT_SETTINGS:
+            wanted, flag = getattr(args, f"sglang_{name}", None), name.replace("_", "-")
+            if wanted not in (None, False, "auto", "{}") and wanted != host.get(name, wanted):
+                option = f"--{flag}" if wanted is True else f"--{flag} {shlex.quote(str(wanted))}"
+                _LOG.warning("--sglang-%s does not reach the rollout hosts: start SGLang with %s", flag, option)
+        if host.get(_DETERMINISTIC) and not getattr(args, f"sglang_{_DETERMINISTIC}", True):
+            _LOG.warning(
+                "a rollout host is deterministic and the trainer sends no seeds, so a prompt's samples will be equal: "
+                "add --sglang-enable-deterministic-inference"
+            )
+
+
+def _warn_of_stale_base(args: Any) -> None:
+    """Delta mode starts from --hf-checkpoint, whichever weights the trainer has loaded."""
+    if getattr(args, "finetune", True):  # slime sets it unless --load has a checkpoint
+        return
+    with contextlib.suppress(OSError, ValueError):  # a converted model has "release" there
+        rollout = getattr(args, "ckpt_step", None) or int(Path(args.load, _TRACKER).read_text())
+        export = (getattr(args, "save_hf", None) or "").format(rollout_id=rollout)
+        if not export or Path(export).resolve() != Path(args.hf_checkpoint).resolve():
+            _LOG.warning(
+                "the trainer resumes after rollout %d, but the hosts serve %s until its next update: "
+                "give --hf-checkpoint the --save-hf export of that rollout, or use publish_from_shards",
+                rollout,
+                args.hf_checkpoint,
+            )
 
 
 def _publish_delta(settings: Settings, folder: Path) -> int:

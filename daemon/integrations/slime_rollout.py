@@ -16,18 +16,18 @@ from ..errors import DaemonError
 
 _EMPTY_ABORTS: Final = 60
 """As many attempts as slime makes after errors."""
-_CONTINUES: Final = ContextVar("continues", default=False)
+_HEADERS: Final[ContextVar[dict[str, str]]] = ContextVar("headers")
 
 
 @dataclass(frozen=True)
 class _AskingPost:
-    """Replaces slime's `post`, because its `generate` takes no headers. Only samples that are continued here ask."""
+    """Replaces slime's `post`, because its `generate` takes no headers. Other requests stay as they are."""
 
     post: Callable[..., Awaitable[Any]]
 
     async def __call__(self, *args: Any, **options: Any) -> Any:
-        if _CONTINUES.get():
-            options["headers"] = {**(options.get("headers") or {}), "X-Patchswarm-Partial": "true"}
+        if added := _HEADERS.get(None):
+            options["headers"] = {**(options.get("headers") or {}), **added}
         return await self.post(*args, **options)
 
 
@@ -42,14 +42,18 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
         rollout.post = _AskingPost(rollout.post)
     # With images, slime sends only the prompt, so such a sample must begin again.
     initial = copy.deepcopy(vars(sample)) if (sample.multimodal_inputs or {}).get("images") else None
+    headers = {"X-Patchswarm-Partial": "true"} if initial is None else {}
+    # slime sends this only under a --router-policy that the sglang-router on PyPI rejects.
+    if session := getattr(sample, "session_id", None):
+        headers["X-SMG-Routing-Key"] = session
     empty = 0
     while empty < _EMPTY_ABORTS:
         length = sample.response_length
-        asking = _CONTINUES.set(initial is None)
+        asking = _HEADERS.set(headers)
         try:
             sample = await rollout.generate(args, sample, dict(sampling_params))  # it subtracts from max_new_tokens
         finally:
-            _CONTINUES.reset(asking)
+            _HEADERS.reset(asking)
         if sample.status != sample.Status.ABORTED or rollout.GenerateState(args).aborted:
             return sample
         empty = 0 if sample.response_length > length else empty + 1

@@ -165,9 +165,9 @@ class Job:
         assert self._process.wait(TIMEOUT_S) == 0, self._tail()
 
     def kill_while_generating(self, host, rollout):
-        """Send SIGKILL to a host while it has requests of this rollout."""
+        """Send SIGKILL to a host while its engine decodes samples of this rollout."""
         self._until(lambda: self.fleet.export(rollout - 1).exists())
-        self._until(lambda: host.ask("GET", "/patchswarm/status")["active_requests"])
+        self._until(lambda: host.ask("GET", "/v1/loads")["loads"][0]["num_running_reqs"] > 1)
         host.kill()
 
     def _until(self, condition):
@@ -189,7 +189,7 @@ def samples_of(fleet, rollout):
 
 
 def errors(samples, folder):
-    """Return how far each sample's logprobs are from those of the weights in `folder`, on average."""
+    """Return how far each sample's logprobs are from those of the weights in `folder`, token by token."""
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     found = []
     for sample in samples:

@@ -62,6 +62,39 @@ def test_a_run_that_begins_anew_publishes_its_base_again(hook, head, run, tmp_pa
     assert files_of(head.path()) == files_of(run.base)
 
 
+@pytest.mark.parametrize(
+    ("trainer", "host", "advice"),
+    [
+        ({"enable_fp32_lm_head": True}, {"enable_fp32_lm_head": False}, "start SGLang with --enable-fp32-lm-head"),
+        ({"kv_cache_dtype": "fp8_e4m3"}, {"kv_cache_dtype": "auto"}, "start SGLang with --kv-cache-dtype fp8_e4m3"),
+        (
+            {"enable_deterministic_inference": False},
+            {"enable_deterministic_inference": True},
+            "add --sglang-enable-deterministic-inference",
+        ),
+        ({"enable_deterministic_inference": True}, {"enable_deterministic_inference": True}, None),
+        ({"dtype": "auto", "context_length": None}, {"dtype": "bfloat16", "context_length": 1024}, None),
+    ],
+)
+def test_engine_flags_that_the_hosts_lack_get_one_warning(hook, head, run, caplog, trainer, host, advice):
+    vars(run.args).update({f"sglang_{name}": value for name, value in trainer.items()})
+    run.args.rollout_external_engine_infos = [{"server_info": host}]
+    hook(run.args, run.args.update_weight_disk_dir, [])
+    hook(run.args, run.step(), [])
+    assert [each.rpartition(": ")[2] for each in caplog.messages] == ([advice] if advice else [])
+
+
+@pytest.mark.parametrize(
+    ("saved", "base", "warnings"), [("7", "hf", 1), ("7", "hf-6", 1), ("7", "hf-7", 0), ("release", "hf", 0)]
+)
+def test_a_resume_from_another_base_gets_a_warning(hook, head, run, caplog, tmp_path, saved, base, warnings):
+    (tmp_path / "latest_checkpointed_iteration.txt").write_text(saved)
+    vars(run.args).update(finetune=False, load=str(tmp_path), save_hf=f"{tmp_path}/hf-{{rollout_id}}")
+    run.args.hf_checkpoint = str(run.base.rename(tmp_path / base))
+    hook(run.args, run.args.update_weight_disk_dir, [])
+    assert caplog.text.count("resumes after rollout 7") == len(caplog.messages) == warnings
+
+
 def test_a_base_that_the_hosts_have_is_registered(hook, head, run, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_REGISTER_BASE", "1")
     hook(run.args, run.args.update_weight_disk_dir, [])
