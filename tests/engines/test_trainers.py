@@ -170,6 +170,18 @@ class TestSlimeAndMiles:
         assert answer.json()["choices"][0]["meta_info"]["weight_version"] == "1"
         assert await trainer.serves_final()
 
+    @pytest.mark.skipif(not REAL, reason="the stand-in has no plugin; see tests/daemon/gateway/test_weights_checker.py")
+    async def test_check_weight_update_equal_passes_only_for_the_same_weights(self, trainer):
+        await slime_update(trainer, "final", 0)
+        for checkpoint, status in ("final", 200), ("middle", 422):
+            for action in ("snapshot", "reset_tensors"):
+                await trainer.call("/weights_checker", {"action": action})
+            assert await trainer.serves_final()
+            await slime_update(trainer, checkpoint, 1)
+            answer = await trainer.router.ask("/weights_checker", {"action": "compare", "selector": "all"})
+            assert answer.status == status, answer.body
+        assert "differs from the snapshot" in answer.json()["error"]["message"]
+
 
 class TestPrimeRl:
     SETUPS = ("vllm-dense",)
