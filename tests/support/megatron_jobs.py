@@ -1,6 +1,6 @@
 """What the ranks of the Megatron tests run. `job` is the rank's own namespace."""
 
-import importlib
+import importlib.util
 import re
 import sys
 import zlib
@@ -19,6 +19,7 @@ from megatron.core import parallel_state as mpu
 from megatron.core.tensor_parallel import set_defaults_if_not_set_tensor_model_parallel_attributes
 from megatron.core.utils import unwrap_model
 from safetensors.torch import save_file
+from support import miles_protocol
 
 from patchswarm import MegatronModel, Publisher
 
@@ -227,17 +228,23 @@ def publish_with_base(job, base, **options):
 
 
 class Engine:
-    """Records the calls that an updater makes on an engine's Ray actor."""
+    """Records the calls that an updater makes on an engine's Ray actor, or on the HTTP client that replaces it."""
 
     def __init__(self):
         self.calls = []
 
     def __getattr__(self, name):
         def remote(*arguments, **options):
-            self.calls.append((name, options.get("weight_version", *arguments or [None])))
+            self.calls.append(
+                (name, options.get("weight_version", options.get("target_version", *arguments or [None])))
+            )
             return {"success": True}
 
-        return SimpleNamespace(remote=remote)
+        async def call(**options):
+            return remote(**options)
+
+        call.remote = remote
+        return call
 
 
 def start_framework(job, name, checkout):
@@ -266,7 +273,8 @@ def start_framework(job, name, checkout):
         reloadable = importlib.import_module(f"{name}.utils.reloadable_process_group")
         reloadable.available_memory = lambda: {"free_GB": 80}  # of a GPU, which it checks before a collective
         reloadable.monkey_patch_torch_dist()
-        load = importlib.import_module(f"{name}.utils.misc").load_function
+        has_registry = importlib.util.find_spec(f"{name}.utils.function_registry")
+        load = importlib.import_module(f"{name}.utils.{'function_registry' if has_registry else 'misc'}").load_function
         load(f"patchswarm.integrations.{name}.publish_from_shards")(args)
         module = importlib.import_module(f"{name}.backends.megatron_utils.update_weight.{path}")
     module.ray = SimpleNamespace(get=lambda results: results)
@@ -279,6 +287,22 @@ def start_framework(job, name, checkout):
         args, job.chunks, None, model_name="qwen3moeconfig", quantization_config=None
     )
     restart_framework(job)
+
+
+def update_as_protocol(job):
+    """Update as a later miles does. It gathers with a function that the checkout has too."""
+    if not isinstance(job.updater, miles_protocol.WeightUpdater):
+        module, args = SimpleNamespace(UpdateWeightFromDiskDelta=miles_protocol.Protocol), job.updater.args
+        sys.modules.update({miles_protocol.MODULE: module, "miles.backends.megatron_utils.sglang": mock.Mock()})
+        with cpu_megatron.placeholders("miles"):
+            importlib.import_module("patchswarm.integrations.miles").publish_from_shards(args)
+        iterator = SimpleNamespace(args=args, model=job.chunks, model_name="qwen3moeconfig", quantization_config=None)
+        job.updater = miles_protocol.WeightUpdater(module.UpdateWeightFromDiskDelta(), iterator)
+    restore, (counter, counting) = as_transformer_engine(job), counting_gathers()
+    with counting:
+        job.updater.update_weights()
+    restore()
+    return job.updater.protocol.patchswarm.publisher.last, counter.call_count
 
 
 def restart_framework(job):

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from support import miles_protocol
 
 from patchswarm import BadInputError
 
@@ -71,39 +72,6 @@ def test_another_mode_or_an_unknown_updater_is_refused_at_the_start(head, framew
         hook(args)
 
 
-class Protocol:
-    """The delta class of miles's later releases."""
-
-    def __init__(self):
-        self.reloaded = []
-
-    def begin_sync(self, *_):
-        raise AssertionError("this gathers the model")
-
-    send_bucket = after_base_weights = finalize = begin_sync
-
-    def _reload_engines(self, weight_version):
-        self.reloaded.append(weight_version)
-
-
-class WeightUpdater:
-    """It drives the protocol."""
-
-    def __init__(self, protocol, iterator):
-        self.protocol, self._hf_weight_iterator, self.weight_version = protocol, iterator, 6
-
-    def buckets(self):
-        return self._hf_weight_iterator.iter_hf_weights({}, materialize=True)
-
-    def update_weights(self):
-        if self.protocol.begin_sync(self.weight_version + 1, self.buckets):
-            self.weight_version += 1
-            for bucket in self.buckets():
-                self.protocol.send_bucket(bucket)
-            self.protocol.after_base_weights()
-            self.protocol.finalize(self.weight_version)
-
-
 @pytest.mark.parametrize("framework", ["miles"], indirect=True)
 @pytest.mark.parametrize("packed", [{}, {"packed_weight_basenames": {"layer"}}])
 def test_the_transfer_protocol_of_a_later_miles_publishes_without_a_gather(head, framework, monkeypatch, packed):
@@ -112,13 +80,13 @@ def test_the_transfer_protocol_of_a_later_miles_publishes_without_a_gather(head,
         return [(name, tensor[:3])]
 
     hook, args, _ = framework
-    module = SimpleNamespace(UpdateWeightFromDiskDelta=Protocol)
+    module = SimpleNamespace(UpdateWeightFromDiskDelta=miles_protocol.Protocol)
     direct = SimpleNamespace(
         named_params_and_buffers=lambda _, model: model.items(),
         all_gather_params_async=lambda _, pairs: [tensor for info, tensor in pairs if info.name],
         convert_to_hf=convert_to_hf,
     )
-    monkeypatch.setitem(sys.modules, "miles.backends.training_utils.weight_update.protocols.delta", module)
+    monkeypatch.setitem(sys.modules, miles_protocol.MODULE, module)
     monkeypatch.setitem(sys.modules, "miles.backends.megatron_utils.update_weight.hf_weight_iterator_direct", direct)
     with pytest.raises(BadInputError, match="--offload-train"):
         hook(Namespace(**vars(args), offload_train=True))
@@ -128,7 +96,7 @@ def test_the_transfer_protocol_of_a_later_miles_publishes_without_a_gather(head,
         args=args, model={"embed": weight}, model_name="tiny", quantization_config=None, **packed
     )
     iterator.iter_hf_weights = lambda *_, **__: [[("embed", weight)]]
-    updater = WeightUpdater(module.UpdateWeightFromDiskDelta(), iterator)
+    updater = miles_protocol.WeightUpdater(module.UpdateWeightFromDiskDelta(), iterator)
     for _ in range(2):
         weight += 1
         updater.update_weights()
