@@ -32,15 +32,18 @@ ATTRIBUTE: Final = "patchswarm_version"
 _CALLS: Final = 100_000
 """Calls that one actor runs at once. At Ray's default, rollouts that wait for an update could shut out its calls."""
 
+_Name = str | os.PathLike[str]
+
 
 def train_on_fleet(
     endpoint: str,
     stream: str | Publisher | None = None,
     *,
     dtype: Any = "auto",
+    quantize_like: _Name | None = None,
     model: str | None = None,
     token: str | None = None,
-    ca_file: str | os.PathLike[str] | None = None,
+    ca_file: _Name | None = None,
     timeout_s: float = 1800.0,
 ) -> None:
     """Run `openrlhf.cli.train_ppo_ray` with this process's command line, and generate on vLLM hosts outside Ray.
@@ -49,6 +52,7 @@ def train_on_fleet(
         endpoint: The URL of `patchswarm route`, or of one gateway.
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         dtype: As for `Publisher.publish`.
+        quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         model: The served model name, if requests need one.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
@@ -71,7 +75,7 @@ def train_on_fleet(
             )
         args.vllm.num_engines, max_length = args.vllm.num_engines or 1, args.data.max_len
         strategy = get_strategy(args)
-        strategy.setup_distributed = _FleetSetup(strategy, publisher, dtype)
+        strategy.setup_distributed = _FleetSetup(strategy, publisher, dtype, quantize_like)
         return strategy
 
     def create_engines(count: int, *_: Any, agent_func_path: str | None, remote_rm_url: Any, **__: Any) -> list[Any]:
@@ -97,7 +101,12 @@ def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dty
 
 
 def publish_saves(
-    strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = None, keep: Sequence[str] = ()
+    strategy: Any,
+    stream: str | Publisher | None = None,
+    *,
+    dtype: Any = None,
+    keep: Sequence[str] = (),
+    quantize_like: _Name | None = None,
 ) -> Any:
     """Publish each model that `strategy` saves, except the critic, with its directory's name as the label.
 
@@ -105,36 +114,42 @@ def publish_saves(
     for the errors that a save may raise.
     """
     if not isinstance(strategy.save_model, PublishingSave):
-        strategy.save_model = PublishingSave(strategy, publisher_for(stream), dtype, keep)
+        strategy.save_model = PublishingSave(strategy, publisher_for(stream), dtype, keep, quantize_like)
     return strategy
 
 
 class PublishingSave:
     """A strategy's `save_model` followed by a publish. It is a class so that Ray can pickle it."""
 
-    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any = None, keep: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        strategy: Any,
+        publisher: Publisher,
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+        quantize_like: _Name | None = None,
+    ) -> None:
         self.strategy = strategy
         self.publisher = publisher
         self.save = strategy.save_model
-        self._dtype = dtype
-        self._keep = keep
+        self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
 
     def __call__(self, model: Any, tokenizer: Any, output_dir: Any, **kwargs: Any) -> None:
         """Save on all ranks, then publish on rank 0."""
         self.save(model, tokenizer, output_dir, **kwargs)
         folder = Path(output_dir)
         if self.strategy.is_rank_0() and not _is_critic(model, folder):
-            version = self.publisher.publish(folder, label=folder.name, dtype=self._dtype, keep=self._keep)
+            version = self.publisher.publish(folder, label=folder.name, **self._format)
             setattr(self.strategy, ATTRIBUTE, version)
 
 
 class PublishingSetup:
     """A strategy's `setup_distributed`, which each Ray actor calls first. It replaces the broadcast in that process."""
 
-    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any) -> None:
+    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any, quantize_like: _Name | None = None) -> None:
         self._setup = strategy.setup_distributed
         self._publisher = publisher
-        self._dtype = dtype
+        self._format: dict[str, Any] = {"dtype": dtype, "quantize_like": quantize_like}
         self._updates = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
@@ -157,12 +172,17 @@ class PublishingSetup:
         if settings.zero_stage == 3 or settings.tensor_parallel_size > 1:
             publisher.use_base_of(model)
             pairs = _gathered(model, tensor_parallel=settings.tensor_parallel_size > 1)
-            publish = partial(publisher.publish, pairs, label=label, dtype=self._dtype)
-            version = collective.on_head(publisher, publish, pairs, label)
+            version = collective.on_head(publisher, partial(self._publish, pairs, label), pairs, label)
         else:
-            version = publisher.publish_model(model, label=label, dtype=self._dtype)
+            version = publisher.publish_model(model, label=label, **self._format)
         setattr(trainer.strategy, ATTRIBUTE, version)
         collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
+
+    def _publish(self, pairs: Iterator[tuple[str, Any]], label: str) -> int:
+        if self._format["quantize_like"] is None:
+            return self._publisher.publish(pairs, label=label, **self._format)
+        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in pairs}  # a quantizer needs all at once
+        return self._publisher.publish(tensors, label=label, **self._format)
 
     def _announce(self, engines: Sequence[Any], version: int) -> None:
         ray, stream = importlib.import_module("ray"), self._publisher.stream

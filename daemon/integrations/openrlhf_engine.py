@@ -16,6 +16,7 @@ from ..errors import BadInputError
 from .completion import Completer
 from .endpoint import RolloutError
 from .engines import Request
+from .host_settings import Expected
 
 _SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
 
@@ -41,6 +42,7 @@ class FleetEngine:
         self._versions: list[int] = []
         self._update: Future[None] | None = None
         self._episodes = 0
+        self._has_checked = False
 
     async def require(self, version: int) -> None:
         """Start later turns on this version, which the job has published."""
@@ -104,6 +106,10 @@ class FleetEngine:
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
             )
+        if not self._has_checked:
+            self._has_checked = True
+            mode = "processed_logprobs" if request.logprobs else None
+            await Expected(mode, context=self._max_length).check(self._completer.endpoint)
         tokens, logprobs = answer.body, None
         if tokens.text is None:  # as in vLLM, the text has no stop token
             ids = tokens.token_ids[:-1] if tokens.finish_reason == "stop" else tokens.token_ids

@@ -6,6 +6,7 @@ trainer = GRPOTrainer(..., callbacks=[PatchswarmCallback("qwen", every_steps=1, 
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
@@ -33,8 +34,9 @@ class PatchswarmCallback:
         dtype: See `Publisher.publish`. Pass "auto" unless engines serve the trainer's own dtype.
         keep: Globs of tensor names that are not cast.
         label: The versions' label, in which {step} is replaced.
+        quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
-        fp8_power_of_two: See `Publisher.publish_model`. Needs `fp8_block`.
+        fp8_power_of_two: See `Publisher.publish_model`. Needs `every_steps`, and `fp8_block` or `quantize_like`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
 
@@ -50,6 +52,7 @@ class PatchswarmCallback:
         dtype: Any = None,
         keep: tuple[str, ...] = (),
         label: str = "step {step}",
+        quantize_like: str | os.PathLike[str] | None = None,
         fp8_block: int | None = None,
         fp8_power_of_two: bool = False,
         blocking: bool = True,
@@ -59,10 +62,11 @@ class PatchswarmCallback:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
         if fp8_block is not None and every_steps is None:
             raise BadInputError(
-                "fp8_block needs every_steps: saved checkpoints are not quantized", remedy="pass every_steps"
+                "fp8_block needs every_steps: saved checkpoints are not quantized",
+                remedy="pass every_steps, or use quantize_like",
             )
-        if fp8_power_of_two and fp8_block is None:
-            raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
+        if fp8_power_of_two and (every_steps is None or (fp8_block is None and quantize_like is None)):
+            raise BadInputError("fp8_power_of_two needs fp8_block or quantize_like, and every_steps")
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):
@@ -73,8 +77,7 @@ class PatchswarmCallback:
         self._publisher = stream if isinstance(stream, Publisher) else None
         self._stream = stream if isinstance(stream, str) else None
         self._every_steps = every_steps
-        self._dtype = dtype
-        self._keep = keep
+        self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
         self._label = label
         self._fp8: dict[str, Any] = {"fp8_block": fp8_block, "fp8_power_of_two": fp8_power_of_two}
         self._blocking = blocking
@@ -190,7 +193,7 @@ class PatchswarmCallback:
             future.add_done_callback(done)
 
     def _options(self, state: Any) -> dict[str, Any]:
-        return {"label": self._label.format(step=state.global_step), "dtype": self._dtype, "keep": self._keep}
+        return {"label": self._label.format(step=state.global_step), **self._format}
 
 
 def _checkpoint(args: Any, state: Any) -> Path:

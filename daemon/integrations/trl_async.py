@@ -21,6 +21,7 @@ from trl.trainer import async_grpo_trainer as upstream
 from ..errors import BadInputError
 from ..trainer import collective
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from .host_settings import Expected
 from .patching import replaced
 from .trl import PatchswarmCallback
 
@@ -211,6 +212,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         async def wait_ready() -> None:
             async with self._fleet.endpoint.connect() as connection:
                 await connection.wait_ready()
+            dtype = "bfloat16" if self.args.bf16 else "float16" if self.args.fp16 else None
+            await Expected(dtype=dtype).check(self._fleet.endpoint)  # TRL's own weight transfer would check this
 
         first = self.publisher.flush()
         assert first is not None

@@ -18,7 +18,9 @@ from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from .host_settings import Expected
 from .patching import replaced
+from .settings import global_rank
 
 __all__ = ["FleetRollout", "RolloutError"]
 
@@ -109,6 +111,7 @@ class FleetRollout:
         self._concurrency = concurrency
         self._timeout_s = timeout_s
         self._first_version: int | None = None
+        self._has_checked = False
 
     def __call__(self, prompts: list[Any], trainer: Any) -> dict[str, list[Any]]:
         """Return one completion per prompt; TRL's sampler has already repeated each prompt `num_generations` times.
@@ -137,6 +140,9 @@ class FleetRollout:
         ]
         batch = _Batch(body, low, high, episodes)
         completion_ids, logprobs = run_blocking(self._generate(batch, episodes, prompt_ids))
+        if not self._has_checked and global_rank() == 0:
+            self._has_checked = True
+            run_blocking(Expected(fp32_head=getattr(trainer.args, "cast_lm_head_to_fp32", False)).check(self._endpoint))
         labels = columns([episode.turns for episode in episodes])
         if has_tools:
             trainer._tool_call_loop = partial(self._tool_call_loop, trainer, batch, labels)  # noqa: SLF001

@@ -47,14 +47,15 @@ def error(checkpoint, ids, logprobs, images, **processing):
 
 def with_new_eyes(checkpoint, folder):
     """Only the vision encoder differs, so a cached image embedding would hide the update."""
-    stepped = models.read_tensors(models.write_step(checkpoint, folder / "step", seed=5, fraction=0.5))
-    eyes = {name: each for name, each in stepped.items() if "visual" in name}
-    return models.write_variant(checkpoint, folder / "eyes", models.read_tensors(checkpoint) | eyes)
+    tensors = models.read_tensors(checkpoint)
+    for name in (name for name in tensors if "visual" in name):
+        tensors[name].view(-1)[::53] *= -1
+    return models.write_variant(checkpoint, folder / "eyes", tensors)
 
 
-@pytest.mark.parametrize("prefix_cache", ["version", "session"])
-async def test_logprobs_are_those_of_the_images_under_the_labelled_version(rig, tmp_path, prefix_cache):
-    await rig.restart_gateway(prefix_cache=prefix_cache)
+@pytest.mark.parametrize("age", [0, 3])
+async def test_logprobs_are_those_of_the_images_under_the_labelled_version(rig, tmp_path, age):
+    await rig.restart_gateway(prefix_cache_age=age)
     await rig.until(lambda status: status.ready)
     ledger, checkpoints = Ledger(0), [rig.checkpoints.first, with_new_eyes(rig.checkpoints.first, tmp_path)]
     generator = generator_for(rig, ledger)
@@ -117,6 +118,7 @@ async def test_the_engine_sizes_images_as_the_trainer_does_or_the_turn_fails(rig
         assert error(rig.checkpoints.first, ids + turn["token_ids"], turn["log_probs"], images, **small) < 0.03
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body")
 async def test_a_photograph_of_many_megabytes_passes(rig):
     await published(ledger := Ledger(0), 40, 1)
     ids, images = showing(64), [noise(1, 64, 64)]

@@ -39,9 +39,8 @@ def publish(
             retry_s=options.retry_s,
         )
     publisher: Publisher = worker.patchswarm_publisher
-    arguments: dict[str, Any] = {
-        name: getattr(options, name) for name in ("dtype", "keep", "fp8_block", "fp8_power_of_two", "layout_change")
-    }
+    names = "dtype", "keep", "quantize_like", "fp8_block", "fp8_power_of_two", "layout_change"
+    arguments: dict[str, Any] = {name: getattr(options, name) for name in names}
     arguments |= {"label": f"step {step}", "timeout_s": options.timeout_s}
     with _model_of(engine) as model:
         if background is None:

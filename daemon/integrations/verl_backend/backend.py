@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import ray
 from omegaconf import OmegaConf
@@ -25,18 +25,18 @@ from verl.utils import normalize_token_ids
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.ray_utils import auto_await
 from verl.utils.rollout_trace import rollout_trace_op
+from verl.utils.tokenizer.tokenizer import get_processor_token_id
 from verl.workers.rollout.base import BaseRollout
 from verl.workers.rollout.llm_server import LLMServerClient, LLMServerManager
 from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutput
-from verl.workers.rollout.utils import get_max_position_embeddings
+from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_placeholder_token_ids
 
 from ...errors import BadInputError
+from ..host_settings import Expected
 from . import actor
 from .generator import Generator, Policy
 from .ledger import Ledger
 from .options import Options, options_of
-
-_MEDIA: Final = ("image_data", "video_data", "audio_data")
 
 
 @dataclass(frozen=True)
@@ -67,10 +67,10 @@ class FleetClient(LLMServerClient):
         self, request_id: str, *, prompt_ids: list[int], sampling_params: dict[str, Any], **more: Any
     ) -> Any:
         """Generate one turn of the trajectory `request_id`. Raises RolloutError or BadInputError."""
-        if any(more.get(name) for name in _MEDIA):
-            raise BadInputError("the patchswarm rollout takes text prompts only: remove images, video and audio")
-        fields = await self._generator.generate(str(request_id), normalize_token_ids(prompt_ids), sampling_params)
-        return TokenOutput(**fields)
+        if kwargs := more.get("mm_processor_kwargs"):
+            more["mm_processor_kwargs"] = OmegaConf.to_container(OmegaConf.create(kwargs), resolve=True)
+        ids = normalize_token_ids(prompt_ids)
+        return TokenOutput(**await self._generator.generate(str(request_id), ids, sampling_params, **more))
 
 
 class FleetReplica(RolloutReplica):
@@ -101,7 +101,8 @@ class FleetReplica(RolloutReplica):
 
     def policy(self) -> Policy:
         """Read verl's settings for requests. Raises BadInputError."""
-        config, model = self.config, omega_conf_to_dataclass(self.model_config).hf_config
+        config, model_config = self.config, omega_conf_to_dataclass(self.model_config)
+        model, processor = model_config.hf_config, model_config.processor
         sampling = {"repetition_penalty": config.repetition_penalty, "ignore_eos": config.ignore_eos}
         sampling |= {"seed": config.seed} if config.full_determinism else {}
         routing, text = None, model.get_text_config()
@@ -110,7 +111,8 @@ class FleetReplica(RolloutReplica):
                 raise BadInputError("enable_rollout_routing_replay needs a model with num_experts_per_tok: turn it off")
             routing = text.num_hidden_layers, text.num_experts_per_tok
         context = config.max_model_len or get_max_position_embeddings(model)
-        return Policy(config.prompt_length, config.response_length, context, sampling, routing)
+        vision = get_processor_token_id(processor, "image"), tuple(get_vision_placeholder_token_ids(processor))
+        return Policy(config.prompt_length, config.response_length, context, sampling, routing, *vision)
 
     async def update(self, workers: list[Any], step: int) -> dict[str, float]:
         """Publish the actor's weights, once per step, and require them of later requests. Returns metrics."""
@@ -127,9 +129,16 @@ class FleetReplica(RolloutReplica):
             await self.ledger.record.remote(step, int(metrics["patchswarm/version"]))
         await self.ledger.make_due.remote(step)
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
-            generator = Generator(self.options, self.policy(), _RemoteLedger(self.ledger))
-            await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
+            await self._check_fleet()
         return metrics
+
+    async def _check_fleet(self) -> None:
+        config, policy = self.config, self.policy()
+        generator = Generator(self.options, policy, _RemoteLedger(self.ledger))
+        await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
+        if self.options.engine == "vllm":
+            context = min(policy.max_model_len, policy.prompt_length + policy.response_length)
+            await Expected(config.logprobs_mode, config.dtype, context).check(generator.endpoint)
 
 
 class FleetAdapter(BaseRollout):

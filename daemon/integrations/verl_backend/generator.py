@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
+import io
 import secrets
 import weakref
 from array import array
 from collections import OrderedDict
-from collections.abc import Awaitable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
 from ...errors import BadInputError
 from ..completion import Completer
 from ..endpoint import Endpoint, RolloutError
-from ..engines import Experts, Request, SglangResponse, VllmResponse
+from ..engines import Experts, Images, Request, SglangResponse, VllmResponse
 from .options import Options
 
 _SESSIONS: Final = 100_000
+_BANNED: Final = -100.0
+"""The lowest logit bias that vLLM takes."""
 
 
 class Steps(Protocol):
@@ -36,6 +40,7 @@ class Policy:
     """What verl's rollout and model configurations say about every request.
 
     `sampling` holds defaults. `routing` is (layers, experts per token) if the routed experts are wanted.
+    `placeholders` are a vision model's tokens for an image and a video. A sampled one would crash the actor.
     """
 
     prompt_length: int
@@ -43,11 +48,13 @@ class Policy:
     max_model_len: int
     sampling: Mapping[str, Any]
     routing: tuple[int, int] | None = None
+    image_token_id: int | None = None
+    placeholders: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class _LastTurn:
-    """A trajectory's latest version, its routed experts, and a digest of the tokens that these belong to.
+    """A trajectory's latest version, its routed experts, and a digest of the input that these belong to.
 
     verl does not say when a trajectory ends, so its experts are kept only for as long as its agent loop keeps them.
     """
@@ -56,16 +63,28 @@ class _LastTurn:
     experts: weakref.ref[Experts] | None = None
     digest: bytes = b""
 
-    def experts_for(self, prompt_ids: list[int]) -> Experts | None:
+    def experts_for(self, request: Request) -> Experts | None:
         """Return the experts if the prompt continues this turn. A loop may edit its history, or reuse an ID."""
         experts = self.experts() if self.experts else None
-        if experts is None or len(prompt_ids) <= len(experts) or _digest(prompt_ids[: len(experts)]) != self.digest:
+        if experts is None or len(request.prompt_ids) <= len(experts):
             return None
-        return experts
+        return experts if _digest(request.prompt_ids[: len(experts)], request.images) == self.digest else None
 
 
-def _digest(ids: list[int]) -> bytes:
-    return hashlib.sha256(array("q", ids)).digest()
+def _digest(ids: list[int], images: Images | None) -> bytes:
+    """Hash tokens and the images among them. Images of one size have the same tokens."""
+    urls = images.urls[: images.collapsed(ids).count(images.token_id)] if images else ()
+    return hashlib.sha256(array("q", ids).tobytes() + "".join(urls).encode()).digest()
+
+
+def _data_url(image: Any) -> str:
+    """Encode a PIL image without loss. The engines would blend transparency and apply EXIF, unlike the actor."""
+    if not hasattr(image, "convert"):
+        raise BadInputError(f"an image is a {type(image).__name__}", remedy="pass PIL images in image_data")
+    pixels, file = image.convert("RGB"), io.BytesIO()
+    pixels.info = {}
+    pixels.save(file, "PNG", compress_level=1)
+    return f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
 
 
 class Generator:
@@ -75,27 +94,38 @@ class Generator:
         self._options = options
         self._policy = policy
         self._ledger = steps
-        endpoint = Endpoint.of(options.endpoint, None, options.ca_file, options.timeout_s)
+        self.endpoint = Endpoint.of(options.endpoint, None, options.ca_file, options.timeout_s)
         self._completer = Completer(
-            endpoint, VllmResponse if options.engine == "vllm" else SglangResponse, options.model
+            self.endpoint, VllmResponse if options.engine == "vllm" else SglangResponse, options.model
         )
         self._steps: dict[int, int] = {}
         self._turns: OrderedDict[str, _LastTurn] = OrderedDict()
         # Ray limits an actor's concurrent calls, so waiting calls could shut out the call that they wait for.
         self._asking_oldest, self._asking_step = asyncio.Lock(), asyncio.Lock()
 
-    async def generate(self, session: str, prompt_ids: list[int], sampling: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of verl's TokenOutput. Raises RolloutError or BadInputError."""
+    async def generate(
+        self, session: str, prompt_ids: list[int], sampling: Mapping[str, Any], **media: Any
+    ) -> dict[str, Any]:
+        """Return the fields of verl's TokenOutput. Raises RolloutError or BadInputError.
+
+        `media` are the other arguments of verl's `generate`. `image_data` has the images of all turns so far.
+        """
         request = self._request(prompt_ids, sampling)
+        for name in ("video_data", "audio_data", "mm_processor_output"):
+            if media.get(name) is not None and len(media[name]):
+                raise BadInputError(f"the patchswarm rollout takes text and images, but no video or audio: got {name}")
+        if (images := media.get("image_data")) is not None:
+            images = images if isinstance(images, list | tuple) else [images]
+            request = await self._with_images(request, images, media.get("mm_processor_kwargs") or {})
         async with self._asking_oldest:
             oldest = await self._ledger.oldest_version()
         # verl takes a trajectory's range of steps from its first and last turn, so versions must not go back.
         before = self._turns.get(session, _LastTurn(oldest))
         oldest = max(oldest, before.version)
-        answer = await self._completer.complete(session, request, oldest, before.experts_for(prompt_ids))
+        answer = await self._completer.complete(session, request, oldest, before.experts_for(request))
         tokens, turn = answer.body, _LastTurn(answer.end)
         if tokens.routed_experts is not None:
-            digest = _digest((prompt_ids + tokens.token_ids)[:-1])
+            digest = _digest((prompt_ids + tokens.token_ids)[:-1], request.images)
             turn = _LastTurn(answer.end, weakref.ref(tokens.routed_experts), digest)
         first, last = await self._step_of(answer.start), await self._step_of(answer.end)
         self._turns[session] = turn
@@ -132,9 +162,30 @@ class Generator:
         budget = policy.response_length + min(0, policy.prompt_length - len(prompt_ids))
         limit = next((each for each in limits if each is not None), budget)
         logprobs = bool(sampling.pop("logprobs", False))
+        if policy.placeholders:
+            biases = {**(sampling.get("logit_bias") or {}), **dict.fromkeys(policy.placeholders, _BANNED)}
+            sampling["logit_bias"] = {str(token): bias for token, bias in biases.items()}
         # vLLM hosts start from the same seed, and would repeat each other's samples.
         seed = secrets.randbits(63)
         return Request(prompt_ids, sampling, max(1, min(limit, room)), seed, logprobs, policy.routing)
+
+    async def _with_images(self, request: Request, given: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
+        if not given:
+            return request
+        if (token_id := self._policy.image_token_id) is None:
+            raise BadInputError("a prompt has images, but verl found no image processor for the model")
+        if kwargs and self._options.engine == "sglang":
+            raise BadInputError(
+                "SGLang would ignore data.mm_processor_kwargs",
+                remedy="move these settings into the model's preprocessor_config.json",
+            )
+        images = Images(await asyncio.to_thread(tuple, map(_data_url, given)), token_id, kwargs)
+        if (places := images.collapsed(request.prompt_ids).count(token_id)) != len(given):
+            raise BadInputError(
+                f"a prompt has places for {places} images, and comes with {len(given)}",
+                remedy="pass the images of all turns, and do not truncate the prompt",
+            )
+        return replace(request, images=images)
 
     async def _step_of(self, version: int) -> int:
         if version not in self._steps:

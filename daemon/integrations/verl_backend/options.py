@@ -25,6 +25,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     dtype: str | None = "auto"
     keep: tuple[str, ...] = ()
+    quantize_like: str | None = None
     fp8_block: int | None = None
     fp8_power_of_two: bool = False
     layout_change: bool = False

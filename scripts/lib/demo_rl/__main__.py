@@ -31,12 +31,14 @@ class Trainer:
     """A choice of --trainer. `run` names a class like `run.Run`.
 
     With `moe`, the model is always a tiny MoE. With `tools`, it is always a tiny model that has learned to call a tool.
+    With `vision`, it is always a tiny vision model.
     """
 
     run: str
     engine_arguments: tuple[str, ...] = ()
     moe: bool = False
     tools: bool = False
+    vision: bool = False
 
 
 _LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
@@ -46,6 +48,7 @@ TRAINERS: Final = {
     "trl-async": Trainer("tool_run.AsyncRun", tools=True),
     "verl": Trainer("verl_run.SyncRun", _LOGPROBS),
     "verl-async": Trainer("verl_run.AsyncRun", (*_LOGPROBS, "--enable-return-routed-experts"), moe=True),
+    "verl-vision": Trainer("verl_run.VisionRun", _LOGPROBS, vision=True),
 }
 
 
@@ -60,12 +63,15 @@ def download() -> Path:
 def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path: Path | None) -> list[str]:
     """Run the loop, with a tiny model if `model` is None. Returns the failed checks."""
     from real_engines.models import write_model
+    from real_engines.vision_model import write_vision_model
 
     module, name = trainer.run.split(".")
     if trainer.tools:
         from .tool_task import teach, write_tool_model
 
         teach(model := write_tool_model(root / "model"))
+    if trainer.vision:
+        model = write_vision_model(root / "model")
     model = model or write_model(root / "model", moe=trainer.moe)
     print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
     with run_cluster(root, trainer.engine_arguments) as cluster:
@@ -93,7 +99,7 @@ def main() -> int:
     find_haproxy()
     install("vllm")
     trainer = TRAINERS[arguments.trainer]
-    model = None if arguments.tiny or trainer.moe or trainer.tools else download()
+    model = None if arguments.tiny or trainer.moe or trainer.tools or trainer.vision else download()
     isolate()
     root = Path(tempfile.mkdtemp(prefix="patchswarm-"))
     try:

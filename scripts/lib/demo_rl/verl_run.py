@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import mean
 from typing import Any, Final
@@ -17,6 +17,8 @@ from xmlrpc.server import SimpleXMLRPCServer
 import torch
 from local_fleet import CommandError, Node
 from ray_isolation import ray_environment
+from real_engines.models import read_tensors
+from real_engines.vision_model import noise
 from safetensors.torch import load_file
 
 from .checks import Checks
@@ -60,6 +62,12 @@ _ASYNC: Final = f"""
     {ROLLOUT}.agent.default_agent_loop=tool_agent {ROLLOUT}.multi_turn.enable=True {ROLLOUT}.multi_turn.format=always
     {ROLLOUT}.multi_turn.function_tool_path={HERE}/verl_tool.py {ROLLOUT}.multi_turn.max_assistant_turns=2
 """
+_VISION: Final = f"""
+    data.max_prompt_length=160 data.max_response_length=80 actor_rollout_ref.actor.optim.lr=1e-5
+    {ROLLOUT}.agent.default_agent_loop=tool_agent {ROLLOUT}.multi_turn.enable=True
+    {ROLLOUT}.multi_turn.format=always_draws {ROLLOUT}.multi_turn.max_assistant_turns=2
+    {ROLLOUT}.multi_turn.function_tool_path={HERE}/verl_tool.py
+"""
 
 
 class _Run:
@@ -81,6 +89,14 @@ class _Run:
         """Note one generation of a trajectory."""
         self._sessions[session].append(turn)
 
+    def _row(self, index: int, topic: str) -> dict[str, Any]:
+        return {
+            "data_source": "demo",
+            "prompt": [{"role": "user", "content": f"Write one sentence about {topic}."}],
+            "reward_model": {"ground_truth": ""},
+            "extra_info": {"index": index},
+        }
+
     def _take_rollouts(self) -> tuple[float, list[tuple[int, int, str]]]:
         """Return the mean reward and the labels of the rollouts since the last call."""
         taken, self._rollouts = self._rollouts, []
@@ -100,7 +116,7 @@ class _Run:
         """Run `main_ppo` with one rank on each node, and return what it logged at each step. Raises CommandError."""
         self._output.mkdir(exist_ok=True)
         prompts, metrics = self._output / "prompts.jsonl", self._output / "metrics.jsonl"
-        prompts.write_text("".join(json.dumps(_row(index, topic)) + "\n" for index, topic in enumerate(TOPICS * 8)))
+        prompts.write_text("".join(json.dumps(self._row(*each)) + "\n" for each in enumerate(TOPICS * 8)))
         command = [
             *(f"{os.environ['VERL_ENVIRONMENT']}/bin/python", "-P", "-m", "verl.trainer.main_ppo"),
             *f"{_GRPO} {_RECIPE} {_CPU} {overrides}".split(),
@@ -166,12 +182,17 @@ class _Run:
 class SyncRun(_Run):
     """verl's default mode, with the checks of the run with TRL."""
 
+    _overrides = ""
+
     def train(self) -> None:
         """Train, then compare every host with the trainer."""
         with contextlib.ExitStack() as self._generating:
-            logged = self._job([self._cluster.head], self._last_step)
+            logged = self._job([self._cluster.head], self._last_step, self._overrides)
         self._checks.check_rejoined()
         self._check_weights()
+        self._check_job(logged)
+
+    def _check_job(self, logged: list[dict[str, float]]) -> None:
         difference = max(each["training/rollout_probs_diff_mean"] for each in logged)
         print(f"the engines' token probabilities differ from the actor's by {difference:.5f} on average, at most")
         if difference > 0.02:
@@ -188,6 +209,33 @@ class SyncRun(_Run):
             self._check_served(step, reward, stepped_s, metrics)
         if step < self._last_step:
             self._generating.enter_context(self._checks.generating(step + 1))
+
+
+class VisionRun(SyncRun):
+    """A Qwen3-VL with an image in each prompt, and a second one from a tool."""
+
+    _overrides = _VISION
+
+    def _row(self, index: int, _topic: str) -> dict[str, Any]:
+        side = 20 if index % 2 else 3  # the larger images exceed the router's retry buffer
+        noise(index, side, side).save(image := self._output / f"{index}.png")
+        return super()._row(index, "<image>") | {"images": [str(image)]}
+
+    def _check_job(self, logged: list[dict[str, float]]) -> None:
+        super()._check_job(logged)
+        correlation = min(each["training/rollout_actor_probs_pearson_corr"] for each in logged)
+        images = Counter(tuple(turn["images"] for turn in session) for session in self._sessions.values())
+        print(f"their correlation is {correlation:.4f}, at least; trajectories by images per turn: {dict(images)}")
+        with self._cluster.hosts[0].node.client.lease(STREAM) as lease:
+            before, after = read_tensors(self._model), read_tensors(lease.path)
+        checks = {
+            "the engines did not see the actor's images": correlation > 0.995,
+            "a second turn lacks an image": set(images) == {(1, 2)},
+            "the vision encoder did not change": any(
+                not torch.equal(each, after[name]) for name, each in before.items() if "visual" in name
+            ),
+        }
+        self.failures += [problem for problem, holds in checks.items() if not holds]
 
 
 class AsyncRun(_Run):
@@ -276,12 +324,3 @@ def _chatml_tokenizer(model: Path, folder: Path) -> Path:
     config = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<|im_end|>", "pad_token": "<|im_end|>"}
     (folder / "tokenizer_config.json").write_text(json.dumps(config | {"chat_template": template}))
     return folder
-
-
-def _row(index: int, topic: str) -> dict[str, Any]:
-    return {
-        "data_source": "demo",
-        "prompt": [{"role": "user", "content": f"Write one sentence about {topic}."}],
-        "reward_model": {"ground_truth": ""},
-        "extra_info": {"index": index},
-    }

@@ -34,11 +34,12 @@ def compute_score(solution_str: str, extra_info: dict[str, Any], **_: Any) -> fl
 
 def _reporting_turns(generate: Any) -> Any:
     @functools.wraps(generate)
-    async def wrapper(self: Any, session: str, prompt_ids: list[int], sampling: Any) -> Any:
-        output = await generate(self, session, prompt_ids, {**sampling, "max_tokens": TURN_TOKENS})
+    async def wrapper(self: Any, session: str, prompt_ids: list[int], sampling: Any, **media: Any) -> Any:
+        output = await generate(self, session, prompt_ids, {**sampling, "max_tokens": TURN_TOKENS}, **media)
         if session:
             experts = None if output["routed_experts"] is None else output["routed_experts"].tolist()
             turn = output["extra_fields"] | {"ids": prompt_ids + output["token_ids"], "experts": experts}
+            turn["images"] = len(media.get("image_data") or ())
             await asyncio.to_thread(report, "on_turn", session=session, turn=turn)
         return output
 

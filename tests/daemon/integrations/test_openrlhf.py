@@ -1,12 +1,16 @@
 """OpenRLHF's strategies: save_model(model, tokenizer, output_dir, **kwargs), on all ranks; one is the first."""
 
+import contextlib
 import pickle
+import sys
+from types import SimpleNamespace
 
 import pytest
 from support.checkpoints import files_of, model, write
+from support.trainer_head import tensors_of
 
 from patchswarm.daemon.client.errors import BadSourceError
-from patchswarm.daemon.integrations.openrlhf import publish_saves
+from patchswarm.daemon.integrations.openrlhf import PublishingSetup, publish_saves
 from patchswarm.daemon.trainer.publisher import Publisher
 
 
@@ -62,6 +66,28 @@ def test_a_publish_that_fails_stops_the_save(head, tmp_path):
     head.failure = BadSourceError("no")
     with pytest.raises(BadSourceError):
         publish_saves(Strategy()).save_model(model(layers=1, width=16), None, tmp_path / "x")
+
+
+@pytest.mark.parametrize("zero_stage", [2, 3, None])
+def test_updates_and_saves_have_the_format_of_the_served_checkpoint(head, tmp_path, monkeypatch, zero_stage):
+    models, quantized = pytest.importorskip("support.hf_models"), pytest.importorskip("quantized_checkpoints")
+    base = models.save_base(tmp_path / "base")
+    served = quantized.write_quantized(base, tmp_path / "served", "mxfp8")
+    settings = SimpleNamespace(ds=SimpleNamespace(zero_stage=zero_stage, tensor_parallel_size=1))
+    strategy = SimpleNamespace(
+        args=settings, setup_distributed=None, save_model=lambda *_: None, is_rank_0=lambda: True
+    )
+    if zero_stage is None:
+        publish_saves(strategy, quantize_like=served).save_model({}, None, base)
+    else:
+        zero = SimpleNamespace(GatheredParameters=contextlib.nullcontext)
+        monkeypatch.setitem(sys.modules, "deepspeed", SimpleNamespace(zero=zero))
+        monkeypatch.setattr(PublishingSetup, "_announce", lambda *_: None)
+        actor = SimpleNamespace(model=SimpleNamespace(module=models.load(base)))
+        setup = PublishingSetup(strategy, Publisher("qwen", client=head.client), "auto", served)
+        setup._update(SimpleNamespace(strategy=strategy, actor=actor, vllm_engines=[]))
+    held, wanted = ({name: each[:2] for name, each in tensors_of(path).items()} for path in (head.path(), served))
+    assert held == wanted
 
 
 def test_a_critic_save_does_not_replace_the_policy(head, tmp_path):

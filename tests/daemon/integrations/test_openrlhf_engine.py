@@ -34,6 +34,9 @@ async def job():
     state = SimpleNamespace(answers=[], start=7, end=7, bodies=[], sessions=[])
 
     async def handle(request):
+        if request.method == "GET":
+            model = {"logprobs_mode": "raw_logprobs", "dtype": "torch.bfloat16", "max_model_len": 100}
+            return web.json_response({"vllm_config": {"model_config": model}})
         state.bodies.append(await request.json())
         state.sessions.append(request.headers.get("X-Session-Id"))
         ids, reason = state.answers.pop(0) if state.answers else ([97], "length")
@@ -69,6 +72,12 @@ async def test_each_episode_is_a_session_with_its_sampling_and_the_latest_versio
     assert len({body["seed"] for body in job.bodies}) == 4
     sent = {"temperature": 0.5, "top_p": 1, "stop": ["x"], "max_tokens": 8, "weight_version": {"min_version": 7}}
     assert sent.items() <= job.bodies[0].items()
+
+
+@pytest.mark.parametrize("logprobs", [None, 1])
+async def test_raw_logprobs_are_warned_of_once_if_the_trainer_reads_them(job, caplog, logprobs):
+    await job.run(samples=2, logprobs=logprobs)
+    assert caplog.text.count("--logprobs-mode processed_logprobs") == bool(logprobs)
 
 
 async def test_a_turn_that_was_preempted_inside_a_character_has_its_whole_text(job):

@@ -80,6 +80,15 @@ def test_a_lora_run_publishes_its_adapter(head, grpo, tmp_path, every_steps):
     assert tensors_of(head.path(2)) == truth != tensors_of(head.path(1))
 
 
+@pytest.mark.parametrize("every_steps", [None, 1])
+def test_each_version_has_the_format_of_the_served_checkpoint(head, grpo, base, tmp_path, every_steps):
+    served = pytest.importorskip("quantized_checkpoints").write_quantized(base, tmp_path / "served", "mxfp8")
+    grpo(PatchswarmCallback(every_steps=every_steps, quantize_like=served), 1).train()
+    first, last, wanted = map(tensors_of, (head.path(1), head.path(2), served))
+    assert {name: each[:2] for name, each in last.items()} == {name: each[:2] for name, each in wanted.items()}
+    assert first != last
+
+
 def test_saved_masters_are_warned_of(head, grpo):
     callback = PatchswarmCallback()
     grpo(callback, 1).train()

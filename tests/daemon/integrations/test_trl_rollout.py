@@ -29,6 +29,9 @@ async def fleet(monkeypatch):
     state = SimpleNamespace(latest=5, served=5, faults=[], requests=[], waits=[])
 
     async def complete(request):
+        if request.method == "GET":
+            model = {"logprobs_mode": "raw_logprobs", "dtype": "torch.bfloat16", "max_model_len": 100}
+            return web.json_response({"vllm_config": {"model_config": model}})
         body = await request.json()
         state.requests.append((request.path, request.headers.get("Authorization"), body["weight_version"]))
         if state.faults:
@@ -49,6 +52,15 @@ async def test_completions_keep_their_order_through_retries(fleet):
     assert batch["completion_ids"] == [[98, 97], [98, 97], [99]]
     assert batch["weight_version"] == [5, 5, 5]
     assert fleet.requests == [("/v1/completions", "Bearer secret", {"min_version": 5, "max_version": 5})] * 5
+
+
+@pytest.mark.parametrize("fp32_head", [False, True])
+async def test_a_host_without_the_trainers_fp32_head_is_warned_of_once(fleet, caplog, monkeypatch, fp32_head):
+    monkeypatch.setattr(TRAINER.args, "cast_lm_head_to_fp32", fp32_head, raising=False)
+    rollout = fleet.rollout()
+    for _ in range(2):
+        await asyncio.to_thread(rollout, ["ab"], TRAINER)
+    assert caplog.text.count("head_dtype") == fp32_head
 
 
 async def test_an_aborted_completion_is_generated_again(fleet):

@@ -12,6 +12,7 @@ if not os.environ.get("PATCHSWARM_TEST_VERL"):
 import hydra
 import torch
 from local_fleet import free_port
+from quantized_checkpoints import write_quantized
 from real_engines.models import read_tensors, write_model
 
 from patchswarm.daemon.errors import BadInputError
@@ -117,8 +118,17 @@ def test_a_host_gets_the_tensors_that_verl_would_gather(make_worker, fleet, stre
     assert any(not torch.equal(held[name], before[name]) for name in before)
 
 
-def test_quantization_aware_training_is_refused(make_worker, stream, tmp_path):
-    worker = make_worker(write_model(tmp_path / "base"))
+def test_the_served_format_is_published_and_quantization_aware_training_is_refused(
+    make_worker, fleet, stream, tmp_path
+):
+    worker = make_worker(base := write_model(tmp_path / "base"))
+    served, socket = write_quantized(base, tmp_path / "served", "fp8"), str(fleet.head.home / "patchswarm.sock")
+    actor.publish(worker, Options(endpoint="unused", stream=stream, socket=socket, quantize_like=str(served)), 0, None)
+    with fleet.head.client.lease(stream) as lease:
+        held, wanted = (
+            {name: each.dtype for name, each in read_tensors(path).items()} for path in (lease.path, served)
+        )
+    assert held == wanted
     worker.actor.engine._qat_enabled = True
     with pytest.raises(BadInputError, match="with QAT"):
         actor.publish(worker, Options(endpoint="unused", stream=stream), 0, None)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from PIL import Image
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
@@ -18,8 +19,12 @@ from patchswarm.daemon.integrations.verl_backend.generator import Generator, Pol
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.integrations.verl_backend.options import options_of
 
-LIMITS = {"/v1/completions": "max_tokens", "/generate": "max_new_tokens"}
-STARTS = {"/v1/completions": "routed_experts_prompt_start", "/generate": "routed_experts_start_len"}
+TOKENS = "/inference/v1/generate"
+LIMITS = {"/v1/completions": "max_tokens", TOKENS: "max_tokens", "/generate": "max_new_tokens"}
+STARTS = "routed_experts_prompt_start", "routed_experts_start_len"
+IMAGE, VIDEO = 98, 99
+SHOWN = [1, IMAGE, IMAGE, IMAGE, 2]
+"""The stand-in engine makes three tokens of each image."""
 ENGINES = pytest.mark.parametrize("engine", ["vllm", "sglang"])
 
 
@@ -28,22 +33,36 @@ def experts(version, start, end):
     return np.array([[[position, version]] * 3 for position in range(start, end)], np.int32)
 
 
+def start_of(body):
+    return sum(fields.get(name, 0) for fields in (body, body.get("sampling_params", {})) for name in STARTS)
+
+
+def prompt_of(body):
+    return body.get("prompt") or body.get("token_ids") or body["input_ids"]
+
+
+def images_of(body):
+    urls = body.get("image_data") or [part["url"] for part in body.get("content_parts", ())]
+    return [Image.open(io.BytesIO(base64.b64decode(url.removeprefix("data:image/png;base64,")))) for url in urls]
+
+
 def answer(path, body, state):
     """Each token is its position, and its logprob is minus its version. `state.next` overrides the state once."""
     now = SimpleNamespace(**vars(state) | (state.next.pop(0) if state.next else {}))
     labels = {"weight_version_start": now.served[0], "weight_version_end": now.served[1]} if now.served else {}
-    version, prompt = labels.get("weight_version_end", 0), len(body.get("prompt") or body["input_ids"])
+    version, prompt = labels.get("weight_version_end", 0), len(prompt_of(body)) + 2 * len(images_of(body))
     ids = list(range(prompt, prompt + min(now.count, body.get("sampling_params", body).get(LIMITS[path]))))
-    start = body.get(STARTS[path], 0) if now.start_row is None else now.start_row
+    start = start_of(body) if now.start_row is None else now.start_row
     rows, logprobs = experts(version, start, prompt + len(ids) - 1), [-float(version)] * len(ids) * now.logprobs
     if path == "/generate":
         meta = {"finish_reason": {"type": now.reason}, "output_token_logprobs": [[each, 0, None] for each in logprobs]}
         meta |= {"routed_experts": base64.b64encode(rows).decode()} if now.experts else {}
-        return {"output_ids": ids, "meta_info": meta | labels}
+        return {"output_ids": ids, "meta_info": meta | labels | {"prompt_tokens": prompt}}
     np.save(file := io.BytesIO(), rows)
     choice = {"token_ids": ids, "finish_reason": now.reason, "logprobs": {"token_logprobs": logprobs}}
     choice |= {"routed_experts": base64.b64encode(file.getvalue()).decode()} if now.experts else {}
-    return {"choices": [choice], **labels}
+    choice |= {"logprobs": {"content": [{"logprob": each} for each in logprobs]}} if path == TOKENS else {}
+    return {"choices": [choice], "usage": {"prompt_tokens": prompt}, **labels}
 
 
 @pytest.fixture
@@ -64,16 +83,21 @@ async def job(monkeypatch):
         await state.ledger.record(step, version)
         await state.ledger.make_due(step)
 
-    async def start(routing=None, context=12, **given):
+    async def start(routing=None, context=12, vision=(), **given):
         options = options_of({"endpoint": f"127.0.0.1:{server.port}", "stream": "policy", **given})
         state.ledger = Ledger(options.max_lag)
         await publish(40, 7)
-        generator = Generator(options, Policy(4, 6, context, {"repetition_penalty": 1.0}, routing), state.ledger)
-        return lambda session="a", prompt=(1, 2), **sampling: generator.generate(session, list(prompt), sampling)
+        policy = Policy(4, 6, context, {"repetition_penalty": 1.0}, routing, *vision)
+        generator = Generator(options, policy, state.ledger)
+
+        def generate(session="a", prompt=(1, 2), media=None, **sampling):
+            return generator.generate(session, list(prompt), sampling, **media or {})
+
+        return generate
 
     state.start, state.publish = start, publish
     state.floors = lambda: [body["weight_version"]["min_version"] for body in state.bodies]
-    state.starts = lambda: [sum(body.get(name, 0) for name in STARTS.values()) for body in state.bodies]
+    state.starts = lambda: [start_of(body) for body in state.bodies]
     async with RawTestServer(handle) as server:
         yield state
 
@@ -152,6 +176,69 @@ async def test_an_aborted_turn_continues_within_its_budget(job, engine, minimum,
     assert job.starts() == [0, 11, last, last]
     rows = [*experts(7, 0, 11), *experts(8, 11, last), *experts(9, last, 41)]
     np.testing.assert_array_equal(output["routed_experts"], rows)
+
+
+VISION = IMAGE, (IMAGE, VIDEO)
+RED, BLUE = (Image.new("RGB", (2, 2), color) for color in ("red", "blue"))
+
+
+@ENGINES
+async def test_every_part_of_a_preempted_turn_has_all_images(job, engine):
+    generate = await job.start(engine=engine, context=100, vision=VISION)
+    job.count, job.next = 100, [{"reason": "abort", "count": 20}]
+    output = await generate(prompt=SHOWN * 2, media={"image_data": [RED, BLUE]}, logprobs=True, max_tokens=30)
+    assert (output["token_ids"], output["log_probs"]) == (list(range(10, 40)), [-7.0] * 30)
+    assert [prompt_of(body)[:7] for body in job.bodies] == [[1, IMAGE, 2] * 2, [1, IMAGE, 2] * 2 + [10]]
+    for body in job.bodies:
+        assert [each.tobytes() for each in images_of(body)] == [RED.tobytes(), BLUE.tobytes()]
+
+
+async def test_an_image_arrives_as_the_actor_sees_it_with_its_processor_settings(job):
+    generate, image = await job.start(vision=VISION), Image.new("RGBA", (2, 2), (1, 2, 3, 0))
+    image.info["transparency"] = (1, 2, 3)
+    await generate(prompt=SHOWN, media={"image_data": image, "mm_processor_kwargs": {"max_pixels": 4}})
+    (sent,) = images_of(job.bodies[0])
+    assert (sent.getpixel((0, 0)), sent.info) == ((1, 2, 3), {})
+    assert job.bodies[0]["mm_processor_kwargs"] == {"max_pixels": 4}
+
+
+async def test_a_vision_model_never_samples_a_placeholder(job):
+    generate = await job.start(vision=VISION)
+    await generate(media={"image_data": [], "video_data": None}, logit_bias={5: 1, IMAGE: 1})
+    assert job.bodies[0]["logit_bias"] == {"5": 1, str(IMAGE): -100, str(VIDEO): -100}
+
+
+@pytest.mark.parametrize(("first_image", "start"), [(RED, 6), (BLUE, 0)])
+async def test_experts_are_reused_only_for_the_same_images(job, first_image, start):
+    generate = await job.start(routing=(3, 2), context=100, vision=VISION)
+    first = await generate(prompt=SHOWN, media={"image_data": [RED]})
+    await generate(prompt=SHOWN + first["token_ids"] + SHOWN, media={"image_data": [first_image, BLUE]})
+    assert job.starts() == [0, start]
+
+
+@ENGINES
+async def test_an_engine_that_sizes_an_image_differently_fails_the_turn(job, engine):
+    generate = await job.start(engine=engine, vision=VISION)
+    with pytest.raises(RolloutError, match="made 5 tokens of a prompt with images, and the trainer made 4"):
+        await generate(prompt=[1, IMAGE, IMAGE, 2], media={"image_data": [RED]})
+
+
+@pytest.mark.parametrize(
+    ("settings", "media", "text"),
+    [
+        ({}, {"video_data": np.zeros((2, 2))}, "no video or audio: got video_data"),
+        ({}, {"audio_data": [np.zeros(2)]}, "no video or audio: got audio_data"),
+        ({}, {"image_data": ["red.png"]}, "an image is a str"),
+        ({}, {"image_data": [RED, BLUE]}, "places for 1 images, and comes with 2"),
+        ({"vision": ()}, {"image_data": [RED]}, "no image processor"),
+        ({"engine": "sglang"}, {"image_data": [RED], "mm_processor_kwargs": {"max_pixels": 4}}, "would ignore"),
+    ],
+)
+async def test_media_that_cannot_be_carried_are_refused(job, settings, media, text):
+    generate = await job.start(**{"vision": VISION} | settings)
+    with pytest.raises(BadInputError, match=text):
+        await generate(prompt=SHOWN, media=media)
+    assert not job.bodies
 
 
 async def test_an_abort_at_the_token_limit_still_ends_in_a_finished_answer(job):
