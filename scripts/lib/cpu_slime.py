@@ -16,10 +16,30 @@ import runpy
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 
 import cpu_cuda
 import torch
+
+
+class _FusedAdam(torch.optim.Optimizer):
+    """AdamW that counts steps per group, as Apex's does. Megatron cannot load a checkpoint into torch's own."""
+
+    def __init__(self, params: Any, **defaults: Any) -> None:
+        super().__init__(params, defaults)
+
+    @torch.no_grad()
+    def step(self, _: Any = None) -> Any:
+        for group in self.param_groups:
+            step = group["step"] = group.get("step", 0) + 1
+            first, second = group["betas"]
+            for weight in (each for each in group["params"] if each.grad is not None):
+                state = self.state[weight]
+                mean = state.setdefault("exp_avg", torch.zeros_like(weight)).lerp_(weight.grad, 1 - first)
+                square = state.setdefault("exp_avg_sq", torch.zeros_like(weight)).lerp_(weight.grad**2, 1 - second)
+                update = mean / (1 - first**step) / ((square / (1 - second**step)).sqrt() + group["eps"])
+                weight.sub_(group["lr"] * (update + group["weight_decay"] * weight))
 
 
 def prepare() -> None:
@@ -35,6 +55,7 @@ def prepare() -> None:
         mem_get_info=lambda *_: (1 << 40, 1 << 40),
     )
     type.__setattr__(torch.cpu.Stream, "synchronize", lambda _: None)
+    sys.modules["apex.optimizers"] = Mock(FusedAdam=_FusedAdam, FusedSGD=torch.optim.SGD)
     # SGLang's argument parser imports these, which need torchvision and Triton.
     sys.modules["sglang.srt.configs.utils"] = Mock()
     sys.modules["sglang.srt.layers.attention.fla.chunk_delta_h"] = Mock(CHUNK_SIZE=64)
