@@ -674,9 +674,9 @@ class Publisher:
         return choose_cast(request.dtype, keep, served, widens=may_widen(served, request.latest))
 
     def _warnings(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> list[str]:
-        warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
-        if export and export.quantization and export.quantization.has_reference:  # that decides what a version has
+        if export and export.quantization and export.quantization.reference:  # that decides what a version has
             return [*export.warnings, *export.departures()]
+        warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
         omitted = export.omitted if export else ()
         absent = [name for name in self._exporter.base().paths if name not in specs and name not in omitted]
         if export and export.quantization:  # its configuration says which weights have no scales

@@ -12,11 +12,11 @@ _TEST_TOOLS: Final = ("gguf", "hypothesis", "pytest", "pyyaml", "setuptools")
 
 
 def lowest_versions(project: dict[str, Any]) -> list[str]:
-    """Return a pin for each requirement, apart from torch. Raises ValueError for one without a plain lower bound."""
+    """Return a pin for each requirement that needs no torch. Raises ValueError for one without a plain lower bound."""
     extras = project["optional-dependencies"]
     wanted = [
         *project["dependencies"],
-        *(each for name in extras.keys() - {"dev", "torch"} for each in extras[name]),
+        *(each for name in extras.keys() - {"dev", "torch", "quantize"} for each in extras[name]),
         *(each for each in extras["dev"] if each.startswith(_TEST_TOOLS)),
     ]
     pins = set()

@@ -70,7 +70,7 @@ def test_every_package_is_named_where_it_is_installed_from():
 
 
 def test_extras_are_those_that_the_docs_name():
-    assert set(PROJECT["project"]["optional-dependencies"]) == {"torch", "mirror", "plot", "dev"}
+    assert set(PROJECT["project"]["optional-dependencies"]) == {"torch", "quantize", "mirror", "plot", "dev"}
 
 
 def test_the_wheel_holds_every_module_and_nothing_outside_its_own_name(wheel):

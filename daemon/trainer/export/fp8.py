@@ -48,7 +48,7 @@ class Choice:
     def applied_to(self, export: Export) -> Export:
         """Return the FP8 view of an export of the model, or of a part of it. Raises BadInputError."""
         return replace(
-            Quantizer(export, self._weights, self.names - self.optional, has_reference=False).view(),
+            Quantizer(export, self._weights, self.names - self.optional).view(),
             cast=replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}")),
             warnings=[*export.warnings, *self.warnings],
         )

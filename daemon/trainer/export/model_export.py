@@ -120,7 +120,10 @@ class ModelExporter:
             state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
             export = _planned(model if pretrained else None, state, "auto", keep, reference.served, widens=True)
             files = self._with_tokenizer(Base({}, reference.side_files(base.files if self._given else {})), tokenizer)
-            return reference.applied_to(replace(export, side_files=files), may_tie=not pretrained)
+            # A pipeline stage has no alias of a tied head, and modules_to_save ends a tie.
+            says_tied = pretrained and not merged and getattr(model.config, "tie_word_embeddings", False)
+            is_tied = True if says_tied or any("lm_head" in name for name in aliases) else False if pretrained else None
+            return reference.applied_to(replace(export, side_files=files), is_tied=is_tied)
         served = served_layout(base.tensors, latest)
         plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
         export = plan(model if pretrained else None, state)

@@ -13,7 +13,7 @@ from ..tensors.boxes import Box
 
 _CACHE_ELEMENTS: Final = 1 << 18
 _DEVICE_ELEMENTS: Final = 1 << 24
-"""How many elements are converted to FP32 at once: few enough for a CPU's cache, or enough to keep a GPU busy."""
+"""How many elements are converted to FP32 at once: few enough for a core's cache, or enough to keep a GPU busy."""
 
 
 def torch_dtype(dtype: str) -> torch.dtype:
@@ -45,7 +45,7 @@ def bands_of(
 
     The copy has the shape (rows, blocks, columns of a block). Zeros fill the blocks that the part cuts.
     """
-    step = max((_CACHE_ELEMENTS if part.is_cpu else _DEVICE_ELEMENTS) // box.shape[1], 1)
+    step = max((_CACHE_ELEMENTS * torch.get_num_threads() if part.is_cpu else _DEVICE_ELEMENTS) // box.shape[1], 1)
     for first in range(0, box.shape[0], step):
         band = part[first : first + step].to(dtype).to(torch.float32, copy=True, memory_format=torch.contiguous_format)
         yield slice(first, first + step), _in_blocks(band, box, block, 1)

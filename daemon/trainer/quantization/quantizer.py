@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
+from itertools import chain
 from typing import Any, Final
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
@@ -28,6 +31,8 @@ _ROUNDS_TO_LARGEST: Final = 7 * 448
 """NVFP4's largest value is 6 * 448. Its values lie 2 * 448 apart there, so this one is no worse off than 5 * 448."""
 _SPARE_EXPONENTS: Final = 6
 """A weight that is this many powers of two too small for its global scale would lose its smallest block scales."""
+_UNKNOWN: Final = -(2**15)
+"""The exponent of a family of which a rank holds nothing, or only zeros."""
 
 
 class Quantizer:
@@ -37,18 +42,18 @@ class Quantizer:
         source: The export before quantization.
         weights: The whole model's quantized weights, including those of other ranks, by their names in `source`.
         required: The tensors that all ranks together must publish.
-        has_reference: Whether `quantize_like` asked for this, and not `fp8_block`.
+        reference: A hash of what `quantize_like` has read from its checkpoint. It is empty for `fp8_block`.
     """
 
     def __init__(
-        self, source: Export, weights: Mapping[str, Weight], required: frozenset[str], *, has_reference: bool
+        self, source: Export, weights: Mapping[str, Weight], required: frozenset[str], reference: bytes = b""
     ) -> None:
         self.source = source
         self.weights = weights
         self.required = required
-        self.has_reference = has_reference
-        self.option = "quantize_like" if has_reference else "fp8_block"
-        self._exponents: Mapping[str, int] | None = None
+        self.reference = reference
+        self.option = "quantize_like" if reference else "fp8_block"
+        self._exponents: Mapping[int, int] | None = None
 
     def view(self) -> Export:
         """Return the quantized export, whose groups are in the order of the source's. Raises BadTensorError."""
@@ -78,12 +83,15 @@ class Quantizer:
 
     def small_tensors(self, name: str, *, is_fitted: bool = True) -> dict[str, torch.Tensor]:
         """Return a weight's tensors other than its values and block scales, with or without the fitted global scale."""
-        weight, tensors = self.weights[name], {}
-        if (scale := weight.global_scale) is not None:
-            exponent = self._exponent(scale.family) if is_fitted else 0
-            value = math.ldexp(scale.value, -exponent if scale.divides else exponent)
-            tensors[scale.name] = torch.full(scale.shape, value, dtype=torch.float32, device="cpu")
-        return tensors | {key: as_torch(each) for key, each in weight.constants.items()}
+        weight = self.weights[name]
+        if (tensors := weight.memo.get("tensors")) is None:  # a large model has 100,000 of them
+            tensors = weight.memo["tensors"] = {key: as_torch(each) for key, each in weight.constants.items()}
+            if (scale := weight.global_scale) is not None:
+                value = torch.full(scale.shape, scale.value, dtype=torch.float32, device="cpu")
+                tensors = weight.memo["tensors"] = {scale.name: value, **tensors}
+        if is_fitted and (scale := weight.global_scale) and (exponent := self._exponent(scale.family)):
+            return {**tensors, scale.name: tensors[scale.name] * 2.0 ** (-exponent if scale.divides else exponent)}
+        return dict(tensors)
 
     # -- global scales ----------------------------------------------------------------------------------------
 
@@ -92,9 +100,10 @@ class Quantizer:
         """Whether ranks must call `exponents_for` and `fit` before they quantize their parts."""
         return any(each.global_scale for each in self.weights.values())
 
-    def exponents_for(self, parts: Iterable[tuple[str, Any]]) -> dict[str, int]:
+    def exponents_for(self, parts: Iterable[tuple[str, Any]]) -> NDArray[np.int16]:
         """Return by family the least power of two that makes the global scale fit these tensors, or parts of them."""
-        exponents: dict[str, int] = {}
+        families = 1 + max(each.global_scale.family for each in self.weights.values() if each.global_scale)
+        exponents = np.full(families, _UNKNOWN, np.int16)
         for name, part in parts:
             if name not in self.weights or (scale := self.weights[name].global_scale) is None:
                 continue
@@ -103,26 +112,25 @@ class Quantizer:
             if 0 < peak < math.inf:  # `factors` refuses what is not finite
                 scaled = peak * scale.value if scale.divides else peak / scale.value
                 exponent = math.ceil(math.log2(scaled / _ROUNDS_TO_LARGEST))
-                exponents[scale.family] = max(exponent, exponents.get(scale.family, exponent))
+                exponents[scale.family] = max(exponent, int(exponents[scale.family]))
         return exponents
 
-    def fit(self, exponents: Mapping[str, int]) -> None:
+    def fit(self, exponents: Mapping[int, int]) -> None:
         """Use the global scales that `changed_exponents` has chosen."""
         self._exponents = exponents
 
     @staticmethod
-    def changed_exponents(by_rank: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    def changed_exponents(by_rank: Sequence[NDArray[np.int16]]) -> dict[int, int]:
         """Merge the results of `exponents_for`, and return only the families that need another global scale."""
-        merged: dict[str, int] = {}
-        for own in by_rank:
-            merged |= {family: max(each, merged.get(family, each)) for family, each in own.items()}
-        return {family: each for family, each in merged.items() if not -_SPARE_EXPONENTS < each <= 0}
+        merged = reduce(np.maximum, by_rank)
+        changed = (merged > 0) | ((merged <= -_SPARE_EXPONENTS) & (merged != _UNKNOWN))
+        return {int(family): int(merged[family]) for family in np.flatnonzero(changed)}
 
-    def _exponent(self, family: str) -> int:
+    def _exponent(self, family: int) -> int:
         if self._exponents is None:  # this process has the whole model
             groups = (each for each in self.source.groups if any(name in self.weights for name in each.outputs))
             whole = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
-            self._exponents = self.changed_exponents(map(self.exponents_for, whole))
+            self._exponents = self.changed_exponents([self.exponents_for(chain.from_iterable(whole))])
         return self._exponents.get(family, 0)
 
     def _global_gain(self, name: str) -> float | None:
@@ -139,7 +147,7 @@ class Quantizer:
         spec = self.source.specs[name]
         if (weight := self.weights.get(name)) is None:
             return {name: spec}
-        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2 + weight.transposed:
+        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2 + weight.stacked:
             raise BadTensorError(
                 f"{self.option} cannot quantize tensor {name!r}, which is {spec}",
                 remedy="pass it unquantized, in the shape that the model's configuration gives it",
@@ -152,14 +160,14 @@ class Quantizer:
                 yield name, tensor
                 continue
             live, values, scales = as_torch(tensor), [], []
-            for matrix in live.mT if weight.transposed else [live]:
+            for matrix in (live.mT if weight.transposed else live) if weight.stacked else [live]:
                 box = Box.whole(matrix.shape)
                 factors = self.factors(name, self.peaks(name, matrix, box))
                 values.append(self.values(name, matrix, box, factors))
                 scales.append(weight.format.scales(factors))
             specs = weight.specs(live.shape)
             for key, each in ((weight.values, values), (weight.scales, scales)):
-                yield key, torch.stack(each).view(specs[key].shape) if weight.transposed else each[0]
+                yield key, torch.stack(each).view(specs[key].shape) if weight.stacked else each[0]
             yield from self.small_tensors(name).items()
 
 

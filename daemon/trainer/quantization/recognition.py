@@ -6,10 +6,12 @@ is not recognised exactly is refused, because an engine would read a near miss a
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cache
 from typing import Any, Final
 
@@ -31,6 +33,15 @@ CALIBRATED: Final = re.compile(r"\.(input_scale|input_global_scale|(k|v|q|kv|pro
 _METHODS: Final = re.compile(r"fp8|mxfp8|mxfp4|nvfp4|modelopt(_\w+)?|compressed[-_]tensors")
 _SCALES: Final = ("weight_scale_inv", "weight_scale", "scale")
 _GLOBAL_SCALES: Final = {"weight_scale_2": False, "weight_global_scale": True}
+_FUSED: Final = (
+    ("gate_proj", "up_proj"),
+    ("w1", "w3"),
+    ("q_proj", "k_proj", "v_proj"),
+    ("q_a_proj", "kv_a_proj_with_mqa"),
+    ("in_proj_qkv", "in_proj_z"),
+    ("in_proj_b", "in_proj_a"),
+)
+_UNSUPPORTED: Final = {"weight_zero_point": "asymmetric groups", "weight_g_idx": "reordered groups"}
 _NARROW: Final = re.compile(r"F[468](_\w+)?|[UI]8")
 _EXPONENTS: Final = ("U8", "F8_E8M0")
 _SAMPLE_BYTES: Final = 1 << 20
@@ -63,12 +74,13 @@ class Recognition:
         self._tensors, self._scheme = tensors, scheme
         self._power_of_two = True if power_of_two or scheme.get("scale_fmt") == "ue8m0" else None
         self._int4: float | None = None
+        self._families: dict[tuple[str, object], int] = {}
         self._row_groups = cache(RowGroups)
         self.weights: dict[str, Weight] = {}
         self.shapes: dict[str, tuple[int, ...]] = {}
-        self._small = dict(read({name: each for name, each in tensors.items() if _is_small(name)}))
+        self._small = read({name: each for name, each in tensors.items() if _is_small(name)})
         modules: defaultdict[str, list[str]] = defaultdict(list)
-        for name in tensors:
+        for name in sorted(tensors):
             module, _, key = name.rpartition(".")
             modules[module].append(key)
         for module, keys in modules.items():
@@ -80,7 +92,29 @@ class Recognition:
         stored = {key for name, each in self.weights.items() for key in each.specs(self.shapes[name])}
         for name, each in tensors.items():
             if name not in stored and _NARROW.fullmatch(each.spec.dtype) and len(each.spec.shape) >= 2:
-                raise UnknownFormatError(f"tensor {name!r} is {each.spec}, without scales of a known format")
+                what = "a stack of experts" if len(each.spec.shape) > 2 else "a matrix"
+                raise UnknownFormatError(f"tensor {name!r} is {what} in {each.spec}, without scales of a known format")
+        self._join_families()
+
+    def identity(self) -> bytes:
+        """Return a hash of everything but the trainer's weights that decides the stored numbers."""
+        digest = hashlib.sha256()
+        for name, weight in sorted(self.weights.items()):
+            digest.update(repr((name, weight.format, weight.global_scale)).encode())
+            for each in weight.constants.values():
+                digest.update(each.data)
+        return digest.digest()
+
+    def _join_families(self) -> None:
+        """Give each family its coarsest global scale. Engines read a fused layer with only one of them."""
+        scales = {name: each.global_scale for name, each in self.weights.items() if each.global_scale}
+        values: dict[int, float] = {}
+        for scale in scales.values():
+            values[scale.family] = (min if scale.divides else max)(scale.value, values.get(scale.family, scale.value))
+        for name, scale in scales.items():
+            if scale.value != values[scale.family]:
+                joined = replace(scale, value=values[scale.family])
+                self.weights[name] = replace(self.weights[name], global_scale=joined)
 
     def _linear(self, module: str, keys: list[str]) -> Iterator[tuple[str, Weight, tuple[int, ...]]]:
         key = "weight_packed" if "weight_packed" in keys else "weight"
@@ -90,38 +124,40 @@ class Recognition:
         values, scales = f"{module}.{key}", f"{module}.{scale_key}"
         if scale_key is None:
             raise UnknownFormatError(f"tensor {values!r} has no scales")
-        if self._tensors[values].spec.dtype in FLOAT_BYTES:
+        if (spec := self._tensors[values].spec).dtype in FLOAT_BYTES or len(spec.shape) != 2:
             if scale_key == "scale":  # a parameter of the model
                 return
-            raise UnknownFormatError(f"tensor {values!r} has scales, but is not compressed")
+            raise UnknownFormatError(f"tensor {values!r} has scales, but is {spec} and not a compressed matrix")
         number_format, global_scale = self._format(values, scales), None
         others = [each for each in keys if each not in (key, scale_key, "bias")]
         if isinstance(number_format, RowGroups) and number_format.name == "NVFP4":
             global_scale = self._global_scale(module, others)
             others.remove(global_scale.name.rpartition(".")[2])
         if odd := [each for each in others if each != "weight_shape" and not CALIBRATED.search(f".{each}")]:
-            what = {"weight_zero_point": "asymmetric groups", "weight_g_idx": "reordered groups"}.get(
-                odd[0], "a format"
-            )
+            what = _UNSUPPORTED.get(odd[0], "a format")
             raise UnknownFormatError(f"it has {what} with the tensor '{module}.{odd[0]}'")
-        rows, columns = self._tensors[values].spec.shape
+        rows, columns = spec.shape
         shape = rows, columns * number_format.packing
-        if "weight_shape" in others and (stated := as_torch(self._small[f"{module}.weight_shape"]).tolist()) != [
-            *shape
-        ]:
+        stated = as_torch(self._small[f"{module}.weight_shape"]).tolist() if "weight_shape" in others else [*shape]
+        if stated != [*shape]:
             raise UnknownFormatError(f"tensor {values!r} does not hold {stated} values of 4 bits")
         constants = {f"{module}.{each}": self._small[f"{module}.{each}"] for each in others}
         yield f"{module}.weight", Weight(number_format, values, scales, global_scale, constants), shape
 
     def _stacked(self, module: str, keys: list[str]) -> Iterator[tuple[str, Weight, tuple[int, ...]]]:
-        """Yield the experts of gpt-oss, whose MXFP4 values have the shape (experts, outputs, groups, 16)."""
+        """Yield stacks of experts in block FP8, and gpt-oss's, whose shape is (experts, outputs, groups, 16)."""
         for key in keys:
             name = f"{module}.{key.removesuffix('_blocks')}"
+            if f"{key}_scale_inv" in keys and key != "weight" and len(shape := self._tensors[name].spec.shape) == 3:
+                fp8 = self._format(name, f"{name}_scale_inv")
+                if shape[1] % fp8.block[0]:
+                    raise UnknownFormatError(f"the experts in tensor {name!r} end in partial blocks")
+                yield name, Weight(fp8, name, f"{name}_scale_inv", stacked=True), shape
             if key.endswith("_blocks") and len(shape := self._tensors[f"{name}_blocks"].spec.shape) == 4:
                 if f"{name}_scales" not in self._tensors:
                     raise UnknownFormatError(f"tensor '{name}_blocks' has no scales")
                 mxfp4 = self._row_groups("MXFP4", 32, ("U8", "U8"))
-                weight = Weight(mxfp4, f"{name}_blocks", f"{name}_scales", transposed=True)
+                weight = Weight(mxfp4, f"{name}_blocks", f"{name}_scales", stacked=True, transposed=True)
                 yield name, weight, (shape[0], 32 * shape[2], shape[1])
 
     def _format(self, values_name: str, scales_name: str) -> Format:
@@ -137,9 +173,9 @@ class Recognition:
             if not self._packs_int4(values_name):
                 raise UnknownFormatError(f"tensor {values_name!r} does not hold integers of 4 bits")
             return self._row_groups("INT4", 8 * per_scale, dtypes, self._int4_peak(values_name))
-        if values.dtype == FP8 and scales.dtype in (*FLOAT_BYTES, "F8_E8M0") and len(values.shape) == 2:
+        if values.dtype == FP8 and scales.dtype in (*FLOAT_BYTES, "F8_E8M0") and len(values.shape) >= 2:
             for side in _block_sides(self._scheme):
-                if Box.whole(values.shape).blocks((side, side)).shape == scales.shape:
+                if (*values.shape[:-2], *Box.whole(values.shape[-2:]).blocks((side, side)).shape) == scales.shape:
                     is_rounded = scales.dtype == "F8_E8M0" or self._has_powers_of_two(scales_name)
                     return BlockFp8(side, is_rounded, scales.dtype)
         count = math.prod(scales.shape)
@@ -153,7 +189,10 @@ class Recognition:
         value = float(as_torch(stored)) if math.prod(stored.shape) == 1 else math.nan
         if not 0 < value < math.inf:
             raise UnknownFormatError(f"the global scale {name!r} is not one positive number")
-        return GlobalScale(name, stored.shape, value, _GLOBAL_SCALES[key], f"{module.rpartition('.')[0]} {value!r}")
+        parent, _, projection = module.rpartition(".")
+        fused = next((each for each in _FUSED if projection in each), value)  # elsewhere, equal scales are the sign
+        family = self._families.setdefault((f"{parent} {key}", fused), len(self._families))
+        return GlobalScale(name, stored.shape, value, _GLOBAL_SCALES[key], family)
 
     def _packs_int4(self, values_name: str) -> bool:
         """Return False if the weight may have other widths, and no `weight_shape` will settle that."""
@@ -173,7 +212,7 @@ class Recognition:
         return self._power_of_two
 
     def _sample(self, name: str) -> Raw:
-        return dict(read({name: self._tensors[name]}, _SAMPLE_BYTES))[name]
+        return read({name: self._tensors[name]}, _SAMPLE_BYTES)[name]
 
 
 def _is_small(name: str) -> bool:

@@ -10,7 +10,7 @@ import fnmatch
 import json
 import os
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -29,11 +29,13 @@ from ..tensors.description import METADATA, Export, Group
 from ..tensors.stored import read, stored_in
 from .block_fp8 import BlockFp8
 from .quantizer import Quantizer
+from .rearrangement import expert_parts, rearranged
 from .recognition import CALIBRATED, Recognition, UnknownFormatError
 
 _MODELOPT: Final = "hf_quant_config.json"
 _HEAD: Final = re.compile(r"(.+\.)?lm_head\.weight")
-_UNTRAINED: Final = re.compile(rf"{CALIBRATED.pattern}|\.inv_freq$")
+_FREQUENCIES: Final = re.compile(r"\.inv_freq$")
+_UNTRAINED: Final = re.compile(f"{CALIBRATED.pattern}|{_FREQUENCIES.pattern}")
 _PROJECTOR: Final = re.compile(r"(mm|modal)_projector")
 
 
@@ -53,17 +55,17 @@ class Reference:
     """The files that describe the format, which are always the reference's."""
 
     def __init__(self, name: str | os.PathLike[str], *, power_of_two: bool = False) -> None:
-        directory = (
-            local_copy(os.fspath(name)) if isinstance(name, os.PathLike) or (name and isinstance(name, str)) else None
-        )
-        if directory is None:
+        if (directory := local_copy(str(name)) if str(name) else None) is None:
             raise BadInputError(
                 f"cannot quantize like {str(name)!r}: there is no such directory or downloaded model",
                 remedy="give the directory of the quantized checkpoint that the engines serve",
             )
-        self.directory = directory.absolute()
+        self.directory = directory.resolve()
         base = read_base(self.directory, everything=True)
         self.files = dict(base.files)
+        self._warnings = [f"the version lacks {counted(list(base.left_out), 'file')} of {self.directory}"] * bool(
+            base.left_out
+        )
         self._stored = stored_in(dict.fromkeys(base.paths.values()))
         self._carried: dict[str, Raw] = {}
         try:
@@ -75,7 +77,7 @@ class Reference:
             raise BadInputError(
                 f"cannot quantize like {self.directory}: its {CONFIG} is not valid: {error}", remedy="correct the file"
             ) from None
-        self._weights = found.weights
+        self._weights, self._identity = found.weights, found.identity()
         self._check_weights(power_of_two=power_of_two)
         if power_of_two and scheme["quant_method"] == "fp8":
             self.files[CONFIG] = edited_config(
@@ -87,10 +89,9 @@ class Reference:
         self._dtype = main_dtype(plain) or "BF16"
         self.served: Known = {**plain, **{name: (self._dtype, shape) for name, shape in found.shapes.items()}}
         self._heads = frozenset(filter(_HEAD.fullmatch, plain if ties_head(self._config) else ()))
-        self._optional = [name for name in self.served if _UNTRAINED.search(name) or self._is_optional(name)]
+        self._optional = [name for name in self.served if self._is_optional(name)]
         absent = {*self._optional, *self._heads}
         self._required = frozenset(self._storing.get(name, [name])[0] for name in self.served if name not in absent)
-        self._dtypes = {name: each.spec.dtype for name, each in self._stored.items() if each.spec.dtype in FLOAT_BYTES}
 
     def cast(self, dtype: Any, keep: Sequence[str]) -> Cast:
         """Return the cast to the reference's dtypes. Raises BadInputError if `dtype` or `keep` contradicts them."""
@@ -111,33 +112,43 @@ class Reference:
         """Return the reference's side files, with `own` in place of all but those that describe the format."""
         return self.files | {path: data for path, data in own.items() if path not in self.CONFIGS}
 
-    def applied_to(self, export: Export, *, may_tie: bool = True) -> Export:
+    def applied_to(self, export: Export, *, is_tied: bool | None = None) -> Export:
         """Return the quantized view of an export that was planned with `cast`. Raises BadTensorError.
 
-        If the export has side files, they must come from `side_files`. With `may_tie`, a head that the reference
-        lacks is taken to be a copy of the embeddings.
+        If the export has side files, they must come from `side_files`. `is_tied` says whether the trainer's head is a
+        copy of its embeddings, if that is known.
         """
         extra = [name for name in export.specs if name not in self.served]
-        ignored = {name for name in extra if _UNTRAINED.search(name) or (may_tie and _HEAD.fullmatch(name))}
-        dropped = [name for name in extra if name not in ignored]
-        self._check(export, [name for name in dropped if not self._is_optional(name)])
-        source = _without(export, extra)
-        view = Quantizer(source, self._weights, self._required, has_reference=True).view()
-        lacking = [name for name in self._optional if name not in export.specs]
+        changes = {name: expert_parts(name, export.specs[name], self.served) for name in extra}
+        unplaced = [name for name in extra if not changes[name]]
+        heads = list(filter(_HEAD.fullmatch, unplaced))
+        ignored = {*filter(_FREQUENCIES.search, unplaced), *(heads if is_tied else ())}
+        dropped = [name for name in unplaced if name not in ignored]
+        if is_tied is False and (heads or not self._heads.isdisjoint(export.specs)):
+            raise BadTensorError(
+                f"the model has a head of its own, but engines take that of {self.directory} from the embeddings",
+                remedy="name a quantized checkpoint whose head is not tied",
+            )
+        source = rearranged(export, changes) if changes else export
+        self._check(source, [name for name in dropped if name not in heads and not self._is_optional(name)])
+        view = Quantizer(source, self._weights, self._required, self._identity).view()
+        lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]
         groups = [Group({}, [name], partial(self._carry, name)) for name in carried]
         files = dict(export.side_files or self.files)
         halves = known_of({name: spec for name, spec in source.specs.items() if name not in self._weights})
         if {own := main_dtype(halves), self._dtype} == {"F16", "BF16"}:  # the cast does not convert between them
             files[CONFIG] = edited_config(files[CONFIG], own)
+        specs = {**view.specs, **{name: self._stored[name].spec for name in carried}}
         return replace(
             view,
             groups=[*view.groups, *groups],
-            specs={**view.specs, **{name: self._stored[name].spec for name in carried}},
-            cast=replace(export.cast, per_tensor=self._dtypes),
+            specs=specs,
+            cast=Cast(per_tensor={name: spec.dtype for name, spec in specs.items() if spec.dtype in FLOAT_BYTES}),
+            warnings=[*export.warnings, *self._warnings],
             metadata=METADATA,
             side_files=files,
-            omitted=self._heads | ignored,
+            omitted=self._heads | ignored | set(heads),
             carried=tuple(name for name in carried if not _UNTRAINED.search(name)),
             dropped=tuple(dropped),
         )
@@ -156,7 +167,7 @@ class Reference:
                 f"cannot quantize like {self.directory}: its {CONFIG} has no quantization_config",
                 remedy="name a quantized checkpoint, or publish without quantization",
             )
-        is_modelopt = _MODELOPT in self.files or "quant_algo" in scheme
+        is_modelopt = _MODELOPT in self.files or "quant_algo" in (scheme or ())
         return config, {"quant_method": "modelopt" if is_modelopt else "an unnamed method", **(scheme or {})}
 
     def _check_weights(self, *, power_of_two: bool) -> None:
@@ -168,12 +179,11 @@ class Reference:
             )
 
     def _is_optional(self, name: str) -> bool:
-        return bool(is_draft(name, self._config) or ENCODER.search(name) or _PROJECTOR.search(name))
+        return is_draft(name, self._config) or any(each.search(name) for each in (ENCODER, _PROJECTOR, _UNTRAINED))
 
-    def _check(self, export: Export, unknown: Sequence[str]) -> None:
-        if any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in export.specs.items()) or any(
-            name in self._stored for name in unknown
-        ):
+    def _check(self, export: Export, unknown: list[str]) -> None:
+        is_packed = any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in export.specs.items())
+        if is_packed or any(name in self._stored for name in unknown):
             raise BadTensorError(
                 "the weights are quantized already", remedy="publish them as they are, or pass unquantized ones"
             )
@@ -195,24 +205,5 @@ class Reference:
 
 def ties_head(config: Mapping[str, Any]) -> bool | None:
     """Return whether a config.json ties the head to the embeddings, or None if it does not say."""
-    return config.get("tie_word_embeddings", (config.get("text_config") or {}).get("tie_word_embeddings"))
-
-
-def _without(export: Export, names: Collection[str]) -> Export:
-    """Return an export that lacks some tensors."""
-    unwanted, groups = set(names), []
-    for group in export.groups:
-        kept = [name for name in group.outputs if name not in unwanted]
-        if len(kept) == len(group.outputs):
-            groups.append(group)
-        elif kept and group.views is not None:
-            groups.append(Group.of_views(*next(iter(group.inputs.items())), {name: group.views[name] for name in kept}))
-        elif kept:
-            groups.append(Group(group.inputs, kept, partial(_filtered, group, unwanted)))
-    return replace(
-        export, groups=groups, specs={name: each for name, each in export.specs.items() if name not in unwanted}
-    )
-
-
-def _filtered(group: Group, unwanted: Collection[str], whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    return (each for each in group.convert(whole) if each[0] not in unwanted)
+    said = config.get("tie_word_embeddings", (config.get("text_config") or {}).get("tie_word_embeddings"))
+    return None if said is None else bool(said)

@@ -16,7 +16,7 @@ from .. import ranks
 from ..errors import BadTensorError
 from ..export.side_files import CONFIG
 from ..file_cast import cast_spec
-from ..tensors.arrays import Raw, Reader
+from ..tensors.arrays import Reader
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.shard_writer import SHARD_BYTES, Writer
 from ..tensors.stored import Stored, read, stored_in
@@ -39,7 +39,7 @@ def write_quantized(
     stored, cast = stored_in(directory / path for path in shards), reference.cast(dtype, keep)
     groups = [Group({}, [name], partial(_read, name, each)) for name, each in stored.items()]
     specs = {name: cast_spec(name, each.spec, cast) for name, each in stored.items()}
-    export = reference.applied_to(Export(groups, specs, cast, METADATA), may_tie=_may_tie(directory))
+    export = reference.applied_to(Export(groups, specs, cast, METADATA), is_tied=_is_tied(directory))
     assert export.quantization is not None
     if absent := sorted(export.quantization.required - export.specs.keys()):
         raise BadTensorError(
@@ -51,16 +51,16 @@ def write_quantized(
     for path in reference.CONFIGS & export.side_files.keys():
         (files / path).write_bytes(export.side_files[path])
     replaced = {*shards, *reference.CONFIGS, ranks.INDEX_NAME}
-    return [path for path in paths if path not in replaced], export.departures()
+    return [path for path in paths if path not in replaced], [*export.warnings, *export.departures()]
 
 
-def _may_tie(directory: Path) -> bool:
+def _is_tied(directory: Path) -> bool | None:
     try:
-        return ties_head(json.loads((directory / CONFIG).read_bytes())) is not False
+        return ties_head(json.loads((directory / CONFIG).read_bytes()))
     except (OSError, ValueError, AttributeError):  # a trainer's broadcast has only weights
-        return True
+        return None
 
 
-def _read(name: str, stored: Stored, _: Mapping[str, Any]) -> Iterator[tuple[str, Raw | Any]]:
-    for _, raw in read({name: stored}):
-        yield name, as_torch(raw) if raw.dtype in FLOAT_BYTES and stored.spec.size_bytes else raw
+def _read(name: str, stored: Stored, _inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    raw = read({name: stored})[name]
+    yield name, as_torch(raw) if raw.dtype in FLOAT_BYTES and stored.spec.size_bytes else raw

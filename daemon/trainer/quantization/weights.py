@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import prod
 from typing import Any, Protocol
@@ -49,8 +49,8 @@ class GlobalScale:
     value: float
     divides: bool
     """compressed-tensors divides by it, and ModelOpt multiplies."""
-    family: str
-    """The same for weights that must keep equal global scales, because engines fuse them."""
+    family: int
+    """The number of the weights that must keep equal global scales, because engines fuse them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +63,12 @@ class Weight:
     global_scale: GlobalScale | None = None
     constants: Mapping[str, Raw] = field(default_factory=dict)
     """Tensors that training does not change, such as the calibrated scale of the layer's input."""
+    stacked: bool = False
+    """Whether the weight is a stack of experts. No block spans two of them."""
     transposed: bool = False
-    """Whether the weight is a stack of experts that are stored transposed, with a dimension for the blocks."""
+    """Whether such experts are stored transposed, with a dimension for the blocks."""
+    memo: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """Results that every publish would compute again."""
 
     @property
     def stored_block(self) -> tuple[int, int]:
@@ -75,14 +79,15 @@ class Weight:
         """Return the box of the weight's matrix that a box of the stored values holds."""
         return Box(*((row, column * self.format.packing) for row, column in box))
 
-    def specs(self, shape: Sequence[int]) -> dict[str, Spec]:
+    def specs(self, shape: tuple[int, ...]) -> Mapping[str, Spec]:
         """Return all tensors that store a weight of this shape."""
-        values: tuple[int, ...]
-        if self.transposed:
-            grid: tuple[int, ...] = shape[0], shape[2], shape[1] // self.format.block[1]
-            values = *grid, self.stored_block[1]
-        else:
-            grid, values = Box.whole(shape).blocks(self.format.block).shape, (shape[0], shape[1] // self.format.packing)
+        specs: Mapping[str, Spec] = self.memo.get(shape) or self.memo.setdefault(shape, self._specs(shape))
+        return specs
+
+    def _specs(self, shape: tuple[int, ...]) -> dict[str, Spec]:
+        *experts, rows, columns = (shape[0], shape[2], shape[1]) if self.transposed else shape
+        grid = *experts, *Box.whole((rows, columns)).blocks(self.format.block).shape
+        values = (*grid, self.stored_block[1]) if self.transposed else (*experts, rows, columns // self.format.packing)
         specs = {self.values: _spec(self.format.dtypes[0], values), self.scales: _spec(self.format.dtypes[1], grid)}
         if self.global_scale is not None:
             specs[self.global_scale.name] = _spec("F32", self.global_scale.shape)

@@ -58,6 +58,7 @@ def inventory_of(export: Export, parts: Parts) -> Inventory:
         parts.is_sharded,
         on_device=any(not getattr(each, "is_cpu", True) for boxes in parts.boxes.values() for each in boxes.values()),
         dropped=export.dropped,
+        reference=export.quantization.reference if export.quantization else b"",
     )
 
 
@@ -71,7 +72,8 @@ def samples_of(parts: Parts, reader: Reader) -> dict[Cut, bytes]:
         for name in parts.plain:
             spec = parts.specs[name]
             for box, local in parts.boxes[name].items() if len(spec.shape) >= 2 else ():
-                last = local[(-1,) * (local.ndim - 1)][-_SAMPLE_ELEMENTS:]
+                row = local[-1].flatten() if name in parts.weights else local[(-1,) * (local.ndim - 1)]
+                last = row[-_SAMPLE_ELEMENTS:]
                 out = found[Cut(name, box)] = np.empty(last.shape[0] * spec.width_bytes, np.uint8)
                 _read(reader, name, last, spec, out)
     return {cut: found[cut].tobytes() for cut in sorted(found)}
@@ -100,7 +102,7 @@ class Exchange:
         tasks = (task for each in self._schedule.rounds for task in each.tasks)
         return [piece for task in tasks for piece in task.pieces]
 
-    def global_exponents(self) -> dict[str, int]:
+    def global_exponents(self) -> NDArray[np.int16]:
         """Return `Quantizer.exponents_for` this rank's cuts, and for the outputs of the conversions that it makes."""
         assert self._quantization is not None
         names, rounds = self._parts.weights, self._swap_rounds(only_conversions=True)
@@ -112,7 +114,7 @@ class Exchange:
                 for task in (each for each in tasks if each.converts and each.needs):
                     yield from self._parts.sources[task.pieces[0].name].convert(self._inputs(task, received))
 
-        exponents: dict[str, int] = {}
+        exponents = np.empty(0, np.int16)
         with self._noting_failure():
             exponents = self._quantization.exponents_for(parts())
         for _ in rounds:
@@ -120,7 +122,7 @@ class Exchange:
         self._raise_failure()
         return exponents
 
-    def fit(self, exponents: Mapping[str, int]) -> None:
+    def fit(self, exponents: Mapping[int, int]) -> None:
         """Quantize with the global scales on which all ranks have agreed."""
         assert self._quantization is not None
         self._quantization.fit(exponents)

@@ -87,9 +87,10 @@ class Parts:
             return name
         self.boxes[weight.values] = dict(each for part in boxes.items() for each in _packed(name, weight, spec, *part))
         self.specs[weight.values], self.weights[weight.values] = spec, name
+        stored = weight.specs(spec.shape)
         for key, tensor in self._quantizer.small_tensors(name, is_fitted=False).items() if boxes else ():
             self.boxes[key] = dict([_as_rows((Box.whole(tensor.shape), tensor))])
-            self.specs[key] = planned_spec(key, tensor, Cast())
+            self.specs[key] = stored[key]
         return weight.values
 
 
@@ -100,9 +101,11 @@ def _packed(name: str, weight: Weight, spec: Spec, box: Box, local: Any) -> Iter
     """
     local, packing = sys.modules["torch"].as_tensor(local), weight.format.packing
     matrices = [(box.start, local)]
-    if weight.transposed:
-        first, column, row = box.start
-        matrices = [((expert * spec.shape[2] + row, column), each) for expert, each in enumerate(local.mT, first)]
+    if weight.stacked:
+        (first, row, column), rows = box.start, spec.shape[1]
+        if weight.transposed:
+            row, column, rows, local = column, row, spec.shape[2], local.mT
+        matrices = [((expert * rows + row, column), each) for expert, each in enumerate(local, first)]
     for (row, column), matrix in matrices:
         if column % packing or matrix.shape[1] % packing:
             raise BadTensorError(

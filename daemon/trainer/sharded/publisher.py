@@ -326,8 +326,7 @@ class _Publish:
         return self._publisher.plan
 
     def _check(self, specs: Mapping[str, Spec], layout: bytes, departures: Mapping[str, Sequence[str]]) -> None:
-        export = replace(self._export, carried=departures["carried"], dropped=departures["dropped"])
-        warnings = self._job.check(export, specs, self._latest)
+        warnings = self._job.check(_departing(self._export, departures), specs, self._latest)
         self._warnings = warnings if layout else []  # an ordinary publish makes its own
 
     def _inputs(self) -> object:
@@ -417,7 +416,9 @@ class _Publish:
         def publish_alone() -> PublishResult:
             if self._staged is not None:
                 return self._staged()
-            export = replace(self._export, specs=self._plan.specs) if gathers else self._export
+            export = self._export
+            if gathers:
+                export = _departing(replace(export, specs=self._plan.specs), self._plan.departures)
             return self._job.publish_alone(export, self._latest, self._exchange.tensors() if gathers else None)
 
         def publish() -> None:
@@ -495,6 +496,10 @@ class _Publish:
         with self._publisher.connect(self._job.timeout_s) as channel:
             request = messages.Await(granted.grant, min(_OUTCOME_S, self._job.timeout_s / 2))
             return channel.call(request, messages.Done).result
+
+
+def _departing(export: Export, departures: Mapping[str, Sequence[str]]) -> Export:
+    return replace(export, carried=departures["carried"], dropped=departures["dropped"])
 
 
 def publish_parts(

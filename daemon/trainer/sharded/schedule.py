@@ -14,6 +14,7 @@ from itertools import groupby, pairwise
 from math import prod
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from ..errors import BadTensorError
 from ..tensors.arrays import Spec
 from ..tensors.boxes import Box, bands, check_tiling
 from .assignment import Piece, check_replicas, choose_owners, merge_specs
@@ -87,6 +88,8 @@ class Inventory:
     on_device: bool = False
     dropped: Sequence[str] = ()
     """See `Export.dropped`."""
+    reference: bytes = b""
+    """See `Quantizer.reference`."""
 
 
 def share_specs(inventory: Inventory, seen: dict[int, Mapping[str, Spec]]) -> Inventory:
@@ -97,6 +100,12 @@ def share_specs(inventory: Inventory, seen: dict[int, Mapping[str, Spec]]) -> In
 
 def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:
     """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
+    for rank, each in enumerate(inventories):
+        if each.reference != inventories[0].reference:
+            raise BadTensorError(
+                f"ranks 0 and {rank} do not quantize like the same checkpoint",
+                remedy="give all ranks the same arguments, and equal copies of the checkpoint in quantize_like",
+            )
     specs = merge_specs(each.specs for each in inventories)
     check_replicas(each.samples for each in inventories)
     return specs
@@ -171,7 +180,7 @@ class _Planner:
             each.values: each for each in weights if each.values in specs and each.values not in self._converted
         }
         """The weights that ranks quantize in parts, by the name of their values."""
-        for name in (key for each in self.quantized.values() if each.transposed for key in (each.values, each.scales)):
+        for name in (key for each in self.quantized.values() if each.stacked for key in (each.values, each.scales)):
             shape = specs[name].shape  # ranks treat a stack of experts as one matrix
             self.specs[name] = replace(specs[name], shape=(prod(shape[:2]), prod(shape[2:])))
         even = sum(spec.size_bytes for spec in specs.values()) // (_SLABS_PER_RANK * len(nodes))

@@ -92,13 +92,13 @@ class Export:
     carried: Sequence[str] = ()
     """Tensors that the trainer lacks, and that come from the checkpoint which `quantize_like` names."""
     dropped: Sequence[str] = ()
-    """Tensors of the trainer that this checkpoint has no place for."""
+    """Tensors of the trainer for which that checkpoint has no place, or its own calibrated values."""
 
     def departures(self) -> list[str]:
         """Return the warnings about `carried` and `dropped`."""
         texts = (
             (self.carried, "the trainer lacks {}, which the version copies from the quantized checkpoint"),
-            (self.dropped, "the quantized checkpoint lacks {}, which the version therefore leaves out"),
+            (self.dropped, "the version follows the quantized checkpoint, and so leaves out the trainer's {}"),
         )
         return [text.format(counted(list(names))) for names, text in texts if names]
 

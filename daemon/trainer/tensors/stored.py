@@ -1,8 +1,8 @@
-"""Read single tensors from safetensors files. A file that shrinks meanwhile gives an error, as it is not mapped."""
+"""Read single tensors from safetensors files. A file that changes meanwhile gives an error."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from math import prod
@@ -21,13 +21,15 @@ class Stored:
     path: Path
     offset: int
     spec: Spec
+    stamp: tuple[int, int, int]
+    """The file's inode, size and modification time when its header was read."""
 
 
 def stored_in(paths: Iterable[Path]) -> dict[str, Stored]:
     """Return the tensors of safetensors files. Raises BadInputError if one is unreadable, or two share a name."""
     found: dict[str, Stored] = {}
     for path in paths:
-        offset = 0
+        offset, stamp = 0, _stamp(path)
         for region in regions_in(path):
             if region.role is Role.TENSOR:
                 if region.name in found:
@@ -36,13 +38,24 @@ def stored_in(paths: Iterable[Path]) -> dict[str, Stored]:
                         remedy="remove the file that is not part of the checkpoint",
                     )
                 width = max(1, region.size // max(1, prod(region.shape)))
-                found[region.name] = Stored(path, offset, shared_spec(region.dtype, region.shape, region.size, width))
+                found[region.name] = Stored(
+                    path, offset, shared_spec(region.dtype, region.shape, region.size, width), stamp
+                )
             offset += region.size
     return found
 
 
-def read(tensors: Mapping[str, Stored], limit_bytes: int | None = None) -> Iterator[tuple[str, Raw]]:
-    """Yield tensors in the order of their files, or with `limit_bytes` their first elements. Raises BadInputError."""
+def _stamp(path: Path) -> tuple[int, int, int]:
+    try:
+        found = path.stat()
+    except OSError as error:
+        raise BadInputError(f"cannot read {path}: {reason(error)}") from None
+    return found.st_ino, found.st_size, found.st_mtime_ns
+
+
+def read(tensors: Mapping[str, Stored], limit_bytes: int | None = None) -> dict[str, Raw]:
+    """Return tensors, or with `limit_bytes` their first elements. Raises BadInputError."""
+    found = {}
     ordered = sorted(tensors.items(), key=lambda each: (each[1].path, each[1].offset))
     for path, run in groupby(ordered, lambda each: each[1].path):
         try:
@@ -53,8 +66,13 @@ def read(tensors: Mapping[str, Stored], limit_bytes: int | None = None) -> Itera
                     file.seek(each.offset)
                     if file.readinto(data) < len(data):
                         raise BadInputError(f"{path} ends within tensor {name!r}", remedy="check that it is complete")
-                    yield name, Raw(spec.dtype, (len(data) // spec.width_bytes,) if limit_bytes else spec.shape, data)
+                    found[name] = Raw(spec.dtype, (len(data) // spec.width_bytes,) if limit_bytes else spec.shape, data)
+            if _stamp(path) != each.stamp:
+                raise BadInputError(
+                    f"{path} has changed since it was opened", remedy="restart the program that publishes"
+                )
         except OSError as error:
             raise BadInputError(
                 f"cannot read {path}: {reason(error)}", remedy="keep the checkpoint until it has been published"
             ) from None
+    return found

@@ -12,6 +12,7 @@ pytest.importorskip("compressed_tensors")
 # ruff: noqa: E402
 from quantized_checkpoints import write_quantized
 from safetensors.torch import save_file
+from support.fp8_bases import block_by_block
 from support.pretend_cuda import pretend_cuda
 from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 
@@ -102,6 +103,41 @@ def test_stacked_experts_are_quantized_where_they_are(served, gatherer):
     reference, held = Reference(folder), tiles(experts, 2, random.Random(1), axis=1)
     job = Job([reference.applied_to(export_of({"experts.down_proj": each})) for each in held], gatherer=gatherer)
     assert job.run() == bytes_of(reference.applied_to(export_of({"experts.down_proj": experts})))
+
+
+def test_stacked_experts_in_block_fp8_equal_those_that_are_stored_one_by_one(served):
+    folder, experts = served("fp8").directory, torch.randn(2, 256, 200).bfloat16()
+    values, scales = map(torch.stack, zip(*(block_by_block(each, 128) for each in experts), strict=True))
+    stored = {"experts.down_proj": values, "experts.down_proj_scale_inv": scales}
+    save_file(stored, folder / "model.safetensors")
+    reference, held = Reference(folder), tiles(experts, 2, random.Random(1), axis=1)
+    job = Job([reference.applied_to(export_of({"experts.down_proj": each})) for each in held])
+    whole = reference.applied_to(export_of({"experts.down_proj": experts}))
+    assert job.run() == bytes_of(whole) == bytes_of(export_of(stored, dtype=None))
+
+
+def test_a_stack_that_is_sharded_by_expert_is_split_where_it_is(whole, served, tmp_path):
+    pytest.importorskip("torch.distributed.tensor")
+    stack = torch.randn(2, 8, 32).bfloat16()
+    halves = {"gate": stack[:, :4], "up": stack[:, 4:]}
+    single = {
+        f"model.layers.0.experts.{n}.{key}_proj.weight": each[n].clone() for key, each in halves.items() for n in (0, 1)
+    }
+    save_file(single, tmp_path / "plain" / "model.safetensors")
+    reference, name = served("nvfp4"), "model.layers.0.experts.gate_up_proj"
+    plain = export_of({name: stack})
+    exports = [Export([Group.unchanged(name, dtensor(stack, rank, 0))], plain.specs, plain.cast, {}) for rank in (0, 1)]
+    job = Job(list(map(reference.applied_to, exports)))
+    assert job.run() == bytes_of(reference.applied_to(export_of(single)))
+    assert not job.sent
+
+
+def test_ranks_with_different_served_checkpoints_are_refused(whole, served, tmp_path):
+    first = served("nvfp4")
+    save_file({name: 1.5 * each for name, each in whole.items()}, tmp_path / "plain" / "model.safetensors")
+    second = Reference(write_quantized(tmp_path / "plain", tmp_path / "other", "nvfp4"))
+    with pytest.raises(BadTensorError, match="ranks 0 and 1 do not quantize like the same checkpoint"):
+        Job([each.applied_to(export_of(whole)) for each in (first, second)])
 
 
 def test_a_border_within_a_packed_element_is_refused(whole, served):

@@ -271,12 +271,55 @@ def test_a_tied_head_is_neither_stale_nor_lost(publisher, head, model, served, t
     assert torch.equal(read_tensors(head.path())["lm_head.weight"], tied.model.embed_tokens.weight)
 
     headless = edit(shutil.copytree(reference, tmp_path / "headless"), {"lm_head.weight": None})
+    stored_copy = shutil.copytree(reference, tmp_path / "copy")
+    config = json.loads((reference / "config.json").read_text())
+    (stored_copy / "config.json").write_text(json.dumps(config | {"tie_word_embeddings": True}))
     for publish, untied in ((publisher.publish_model, model), (publisher.publish, tmp_path / "plain")):
-        with pytest.raises(BadTensorError, match=r"has no place for .*lm_head.weight"):
-            publish(untied, quantize_like=headless)
+        for tying in (headless, stored_copy):
+            with pytest.raises(BadTensorError, match="has a head of its own"):
+                publish(untied, quantize_like=tying)
     copies = {name: each.clone() for name, each in read_tensors(tmp_path / "plain").items()}
     publisher.publish(copies, quantize_like=headless)
     assert layout(head.path()) == layout(headless)
+    assert "leaves out the trainer's 1 tensor (lm_head.weight)" in publisher.last.warnings[0]
+
+
+def test_an_fp16_trainer_keeps_the_values_of_its_fp32_tensors(publisher, head, model, served):
+    model.half().model.norm.float()
+    publisher.publish_model_async(model, quantize_like=served("int4")).result()
+    assert read_tensors(head.path())["model.norm.weight"].tolist() == [1] * 128
+    assert json.loads((head.path() / "config.json").read_text())["dtype"] == "float16"
+
+
+def test_a_served_checkpoint_that_was_rewritten_is_not_read_at_the_old_offsets(publisher, model, served, tmp_path):
+    reference = edit(served("int4"), {"visual.weight": torch.ones(4)})
+    with pytest.raises(BadTensorError, match="lacks"):
+        publisher.publish({"lm_head.weight": model.lm_head.weight}, quantize_like=reference)
+    edit(reference, {"audio.weight": torch.zeros(64)})
+    with pytest.raises(BadInputError, match="has changed since it was opened"):
+        publisher.publish_model_async(model, quantize_like=reference)
+
+
+def test_fused_projections_get_one_global_scale_and_a_trainer_s_own_calibration_a_warning(
+    publisher, head, served, tmp_path
+):
+    gate, up = (f"model.layers.0.mlp.experts.0.{each}_proj.weight_scale_2" for each in ("gate", "up"))
+    reference = served("nvfp4")
+    edit(reference, {up: (coarser := 1.3 * read_tensors(reference)[up])})
+    own = {f"{QUERY}.input_scale": torch.tensor(5.0)}
+    publisher.publish(read_tensors(tmp_path / "plain") | own, quantize_like=reference)
+    assert read_tensors(head.path())[gate] == read_tensors(head.path())[up] == coarser
+    assert f"{QUERY}.input_scale" in publisher.last.warnings[0]
+
+
+@pytest.mark.parametrize("source", ["mapping", "folder"])
+def test_stacked_experts_are_split_as_the_served_checkpoint_has_them(publisher, head, model, served, tmp_path, source):
+    publisher.publish_model(model, quantize_like=(reference := served("nvfp4")))
+    stacked = {name: each.clone() for name, each in model.state_dict().items()}
+    assert stacked["model.layers.0.mlp.experts.gate_up_proj"].ndim == 3
+    save_file(stacked, tmp_path / "plain" / "model.safetensors")
+    publisher.publish(stacked if source == "mapping" else tmp_path / "plain", quantize_like=reference)
+    assert tensors_of(head.path(2)) == tensors_of(head.path(1))
 
 
 @pytest.mark.parametrize(
@@ -295,7 +338,7 @@ def test_a_tied_head_is_neither_stale_nor_lost(publisher, head, model, served, t
         ("nvfp4", {"weight_scale": None}, {}, "without scales of a known format"),
         ("fp8", {"weight_scale_inv": torch.ones(128, 1)}, {}, "one scale per channel"),
         ("fp8", {"weight_scale_inv": torch.ones(())}, {}, "one scale per tensor"),
-        ("fp8", {"weight": torch.ones(128, 128)}, {}, "not compressed"),
+        ("fp8", {"weight": torch.ones(128, 128)}, {}, "not a compressed matrix"),
         ("fp8", {}, {"config_groups": 3}, "config.json is not valid"),
     ],
 )
