@@ -2,6 +2,48 @@
 
 from __future__ import annotations
 
-from .slime import publish_from_shards, publish_weights, wait_for_weights
+import contextlib
+import http.client
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+from ..trainer.slime.format import number_of
+from . import slime
+from .settings import global_rank
+from .slime import wait_for_weights
 
 __all__ = ["publish_from_shards", "publish_weights", "wait_for_weights"]
+
+_TIMEOUT_S: Final = 30.0
+
+
+def publish_from_shards(args: Any) -> None:
+    """Make each weight update publish from every rank's shards, as `slime.publish_from_shards` does."""
+    slime.publish_from_shards(args)
+    _warn_of_host_settings(args)
+
+
+def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any]) -> int | None:
+    """Publish a weight folder, as `slime.publish_weights` does."""
+    if number_of(Path(version_dir).name) is None:  # the first call of a run
+        _warn_of_host_settings(args)
+    return slime.publish_weights(args, version_dir, rollout_engines)
+
+
+def _warn_of_host_settings(args: Any) -> None:
+    """Ask a host for its settings, which miles does not keep as slime does. One that does not tell them passes."""
+    addresses = getattr(args, "rollout_external_engine_addrs", None)
+    if not addresses or global_rank() != 0:
+        return
+    with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
+        address = addresses[0].removeprefix("http://").rstrip("/")
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=_TIMEOUT_S)) as connection:
+            connection.request("GET", "/get_server_info")
+            host = json.load(connection.getresponse())
+        flags = vars(args) | ({"sglang_dtype": "float16"} if getattr(args, "fp16", False) else {})
+        if isinstance(host, dict):
+            flags["rollout_external_engine_infos"] = [{"server_info": host}]
+            slime._warn_of_host_settings(SimpleNamespace(**flags))  # noqa: SLF001
