@@ -25,7 +25,7 @@ class Images:
 
     def collapsed(self, ids: list[int]) -> list[int]:
         """Return the prompt with one token for each image, which the engines expand again."""
-        return [each for before, each in itertools.pairwise([None, *ids]) if not before == each == self.token_id]
+        return [each for before, each in itertools.pairwise([-1, *ids]) if not before == each == self.token_id]
 
 
 @dataclass(frozen=True)
