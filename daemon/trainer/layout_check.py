@@ -87,6 +87,8 @@ def check_layout(
             for name, spec in specs.items()
         )
         hint = 'To cast FP32 weights to the published dtypes, pass dtype="auto". ' if widened else ""
+        if any("weight_scale" in name for name in gone):
+            hint += "That version is quantized: to keep its format, name its checkpoint in quantize_like. "
         raise LayoutChangedError(
             f"the tensors differ from the latest version of {stream!r}: {'; '.join(parts)}. "
             f"{hint}If the change is intended, publish with layout_change=True"

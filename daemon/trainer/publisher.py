@@ -47,7 +47,7 @@ from .file_filter import DEFAULT_EXCLUDES, is_delta, side_files_in
 from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .retry import TRANSIENT, publish_once, retrying
-from .saved import Prepared, SavedCheckpoint
+from .saved import Prepared, SavedCheckpoint, unquantized_base
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
 from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied
@@ -471,6 +471,8 @@ class Publisher:
     ) -> Export | _Pairs:
         if quantize_like is None:
             return _described(source, self._cast(request, keep))
+        if request.base:
+            raise unquantized_base()
         reference = self._exporter.reference(quantize_like)
         described = _described(source, reference.cast(request.dtype, keep))
         if not isinstance(described, Export):

@@ -71,6 +71,8 @@ class SavedCheckpoint:
 
         A `base` is never copied and keeps its duplicate weights, because the daemon reads it again later.
         """
+        if base and self.reference is not None:
+            raise unquantized_base()
         try:
             with self.prepared(base=base) as prepared:
                 return prepared.finish(send(prepared.path))
@@ -116,19 +118,15 @@ class SavedCheckpoint:
                     from .quantization.saved import write_quantized  # imports torch
 
                     chosen, departures = write_quantized(
-                        self.reference, directory, chosen, files, self.dtype, self.keep
+                        self.reference, directory, chosen, files, self.dtype, self.keep, self.side_files
                     )
                     warnings += departures
                 for path in chosen:
                     (files / path).parent.mkdir(parents=True, exist_ok=True)
                     if not (recast and _rewrite(directory, files, path, specs, recast)):
                         (shutil.copyfile if copy else os.symlink)(directory / path, files / path)
-                if self.side_files:
+                if self.side_files and self.reference is None:
                     (copy_side_files if copy else link_side_files)(self.side_files, files)
-                for path, data in self.reference.files.items() if self.reference else ():
-                    if not os.path.lexists(files / path):
-                        (files / path).parent.mkdir(parents=True, exist_ok=True)
-                        (files / path).write_bytes(data)
                 staging.share_with_group(files)
             if _stamps(directory, chosen_files(files_below(directory), self.exclude, duplicates=base)) != stamps:
                 raise BadSourceError(f"{directory} changed while it was read")
@@ -159,6 +157,11 @@ class SavedCheckpoint:
                 raise BadInputError(problem, remedy="convert it, or pass no dtype")
             warnings.append(problem)
         return specs, {path for path in specs if specs[path] != saved[path]}, warnings
+
+
+def unquantized_base() -> BadInputError:
+    """Return the error for a base that is to be quantized, whose bytes no host would have."""
+    return BadInputError("a base cannot be quantized first", remedy="register the quantized checkpoint itself")
 
 
 def _rewrite(directory: Path, files: Path, path: str, specs: Mapping[str, dict[str, Spec]], recast: set[str]) -> bool:

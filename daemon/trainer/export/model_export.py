@@ -21,7 +21,7 @@ from ...errors import BadInputError
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
-from ..tensors.arrays import DTYPES, planned_spec, problem_of
+from ..tensors.arrays import DTYPES, Cast, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards
 from . import adapters, chat_templates, side_files
@@ -116,14 +116,13 @@ class ModelExporter:
         _check_values(state)
         if quantize_like is not None:
             reference = self.reference(quantize_like, power_of_two=fp8_power_of_two)
-            reference.cast(dtype, keep)  # refuses what contradicts the reference
             state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
-            export = _planned(model if pretrained else None, state, "auto", keep, reference.served, widens=True)
+            cast = reference.cast(dtype, keep)
+            export = _planned(model if pretrained else None, state, "auto", keep, reference.served, cast=cast)
             files = self._with_tokenizer(Base({}, reference.side_files(base.files if self._given else {})), tokenizer)
-            # A pipeline stage has no alias of a tied head, and modules_to_save ends a tie.
-            says_tied = pretrained and not merged and getattr(model.config, "tie_word_embeddings", False)
-            is_tied = True if says_tied or any("lm_head" in name for name in aliases) else False if pretrained else None
-            return reference.applied_to(replace(export, side_files=files), is_tied=is_tied)
+            warnings = [*export.warnings, *(reference.compare(model.config.to_dict()) if pretrained else ())]
+            is_tied = _is_tied(model, state, aliases) if pretrained else None
+            return reference.applied_to(replace(export, side_files=files, warnings=warnings), is_tied=is_tied)
         served = served_layout(base.tensors, latest)
         plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
         export = plan(model if pretrained else None, state)
@@ -285,7 +284,14 @@ def _check_values(state: Mapping[str, Any]) -> None:
 
 
 def _planned(
-    pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known, *, widens: bool
+    pretrained: Any,
+    state: Mapping[str, Any],
+    dtype: Any,
+    keep: Sequence[str],
+    served: Known,
+    *,
+    widens: bool = True,
+    cast: Cast | None = None,
 ) -> Export:
     """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
     if pretrained is not None:
@@ -300,7 +306,7 @@ def _planned(
     if (own := main_dtype(live)) in HALVES and own != (usual := main_dtype(served)) and usual in HALVES:
         # The FP32 tensors of a 16-bit model follow the model's dtype, so that a version has only one.
         served = {name: (own if each == usual else each, shape) for name, (each, shape) in served.items()}
-    cast = choose_cast(dtype, keep, served, widens=widens)
+    cast = cast or choose_cast(dtype, keep, served, widens=widens)
     specs = {name: planned_spec(name, output, cast) for name, output in outputs.items()}
     strict = (getattr(pretrained, "_keep_in_fp32_modules_strict", None) or ()) if is_auto(dtype) else ()
     rounded = [
@@ -350,6 +356,15 @@ def _state_dict(model: Any) -> dict[str, Any]:
 def _is_pretrained(model: Any) -> bool:
     modeling = sys.modules.get("transformers.modeling_utils")
     return modeling is not None and isinstance(model, modeling.PreTrainedModel)
+
+
+def _is_tied(model: Any, state: Mapping[str, Any], aliases: Mapping[str, str]) -> bool | None:
+    """Return whether a transformers model's head is its embeddings, or None if this pipeline stage cannot tell."""
+    if any("lm_head" in name for name in aliases):
+        return True
+    copies = getattr(model, "all_tied_weights_keys", None)
+    originals = copies.values() if isinstance(copies, Mapping) else ()
+    return None if any(name not in state for name in originals) else False
 
 
 def _without_ties(model: Any, state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:

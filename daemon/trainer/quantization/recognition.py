@@ -51,7 +51,7 @@ class UnknownFormatError(BadInputError):
     """A checkpoint is quantized in a way that patchswarm cannot write."""
 
     remedy = (
-        "name a checkpoint in block FP8, MXFP8, NVFP4, MXFP4 or symmetric INT4 groups, "
+        "name a checkpoint in block FP8, MXFP8, NVFP4, MXFP4 or packed, symmetric INT4 groups, "
         "or quantize the weights yourself and publish the result"
     )
 
@@ -101,8 +101,8 @@ class Recognition:
         digest = hashlib.sha256()
         for name, weight in sorted(self.weights.items()):
             digest.update(repr((name, weight.format, weight.global_scale)).encode())
-            for each in weight.constants.values():
-                digest.update(each.data)
+        for _, each in sorted(self._small.items()):
+            digest.update(each.data)
         return digest.digest()
 
     def _join_families(self) -> None:

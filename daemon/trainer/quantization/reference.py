@@ -7,6 +7,7 @@ draft layers or encoders that the trainer lacks. Every other tensor must come fr
 from __future__ import annotations
 
 import fnmatch
+import hashlib
 import json
 import os
 import re
@@ -19,6 +20,7 @@ from ....protocol.dtypes import FLOAT_BYTES
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..errors import BadTensorError
+from ..export import chat_templates
 from ..export.base import read_base
 from ..export.layers import ENCODER, is_draft
 from ..export.precision import choose_cast, is_auto, main_dtype
@@ -37,6 +39,9 @@ _HEAD: Final = re.compile(r"(.+\.)?lm_head\.weight")
 _FREQUENCIES: Final = re.compile(r"\.inv_freq$")
 _UNTRAINED: Final = re.compile(f"{CALIBRATED.pattern}|{_FREQUENCIES.pattern}")
 _PROJECTOR: Final = re.compile(r"(mm|modal)_projector")
+_INCIDENTAL: Final = re.compile(r"^_|dtype|quantiz|version|architectures|auto_map|use_cache|dropout|_token_id|tie_word")
+"""Matches the settings in which a trainer's config.json may differ without computing another function."""
+_SAMPLE_BYTES: Final = 1024
 
 
 class Reference:
@@ -77,7 +82,7 @@ class Reference:
             raise BadInputError(
                 f"cannot quantize like {self.directory}: its {CONFIG} is not valid: {error}", remedy="correct the file"
             ) from None
-        self._weights, self._identity = found.weights, found.identity()
+        self._weights = found.weights
         self._check_weights(power_of_two=power_of_two)
         if power_of_two and scheme["quant_method"] == "fp8":
             self.files[CONFIG] = edited_config(
@@ -92,6 +97,9 @@ class Reference:
         self._optional = [name for name in self.served if self._is_optional(name)]
         absent = {*self._optional, *self._heads}
         self._required = frozenset(self._storing.get(name, [name])[0] for name in self.served if name not in absent)
+        copied = {key: self._stored[key] for name in self._optional for key in self._storing.get(name, [name])}
+        samples = (each.data for _, each in sorted(read(copied, _SAMPLE_BYTES).items()))
+        self._identity = hashlib.sha256(b"".join((found.identity(), self.files[CONFIG], *samples))).digest()
 
     def cast(self, dtype: Any, keep: Sequence[str]) -> Cast:
         """Return the cast to the reference's dtypes. Raises BadInputError if `dtype` or `keep` contradicts them."""
@@ -100,7 +108,7 @@ class Reference:
                 f"dtype={dtype!r} contradicts {self.directory}, whose unquantized tensors are {self._dtype}",
                 remedy="leave the dtype out",
             )
-        cast = choose_cast("auto", keep, self.served)
+        cast = replace(choose_cast("auto", keep, self.served), dtype=self._dtype, is_exact=True)
         if kept := [name for pattern in cast.keep for name in fnmatch.filter(self._weights, pattern)]:
             raise BadInputError(
                 f"keep exempts {counted(kept)} that {self.directory} quantizes",
@@ -110,7 +118,28 @@ class Reference:
 
     def side_files(self, own: Mapping[str, bytes]) -> dict[str, bytes]:
         """Return the reference's side files, with `own` in place of all but those that describe the format."""
-        return self.files | {path: data for path, data in own.items() if path not in self.CONFIGS}
+        own = {path: data for path, data in own.items() if path not in self.CONFIGS}
+        try:
+            return chat_templates.merged(self.files, own, is_processor=bool(chat_templates.processor_templates(own)))
+        except (ValueError, TypeError) as error:
+            raise BadInputError(f"a tokenizer's configuration is not valid: {error}", remedy="correct it") from None
+
+    def compare(self, config: Mapping[str, Any]) -> list[str]:
+        """Return a warning if the trainer's configuration differs. Raises BadTensorError if its layers do."""
+        tables = (config, self._config), (config.get("text_config") or {}, self._config.get("text_config") or {})
+        differing = {
+            key: f"{key} is {ours[key]} instead of {theirs[key]}"
+            for ours, theirs in tables
+            for key in sorted(ours.keys() & theirs.keys())
+            if not key.endswith("_config") and not _INCIDENTAL.search(key) and _differs(ours[key], theirs[key])
+        }
+        if "num_hidden_layers" in differing:
+            raise BadTensorError(
+                f"the model does not match {self.directory}: its {differing['num_hidden_layers']}",
+                remedy="name a quantized checkpoint of this model",
+            )
+        problem = f"engines use the {CONFIG} of {self.directory}, but in the trainer's, "
+        return [problem + ", and ".join(differing.values())] if differing else []
 
     def applied_to(self, export: Export, *, is_tied: bool | None = None) -> Export:
         """Return the quantized view of an export that was planned with `cast`. Raises BadTensorError.
@@ -130,21 +159,21 @@ class Reference:
                 remedy="name a quantized checkpoint whose head is not tied",
             )
         source = rearranged(export, changes) if changes else export
-        self._check(source, [name for name in dropped if name not in heads and not self._is_optional(name)])
+        self._check(export, [name for name in dropped if name not in heads and not self._is_optional(name)])
         view = Quantizer(source, self._weights, self._required, self._identity).view()
         lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]
         groups = [Group({}, [name], partial(self._carry, name)) for name in carried]
         files = dict(export.side_files or self.files)
-        halves = known_of({name: spec for name, spec in source.specs.items() if name not in self._weights})
-        if {own := main_dtype(halves), self._dtype} == {"F16", "BF16"}:  # the cast does not convert between them
-            files[CONFIG] = edited_config(files[CONFIG], own)
         specs = {**view.specs, **{name: self._stored[name].spec for name in carried}}
         return replace(
             view,
             groups=[*view.groups, *groups],
             specs=specs,
-            cast=Cast(per_tensor={name: spec.dtype for name, spec in specs.items() if spec.dtype in FLOAT_BYTES}),
+            cast=Cast(
+                per_tensor={name: spec.dtype for name, spec in specs.items() if spec.dtype in FLOAT_BYTES},
+                is_exact=True,
+            ),
             warnings=[*export.warnings, *self._warnings],
             metadata=METADATA,
             side_files=files,
@@ -183,9 +212,14 @@ class Reference:
 
     def _check(self, export: Export, unknown: list[str]) -> None:
         is_packed = any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in export.specs.items())
-        if is_packed or any(name in self._stored for name in unknown):
+        if is_packed or any(name in self._stored and export.specs[name].dtype not in FLOAT_BYTES for name in unknown):
             raise BadTensorError(
                 "the weights are quantized already", remedy="publish them as they are, or pass unquantized ones"
+            )
+        if scales := [name for name in unknown if name in self._stored]:
+            raise BadTensorError(
+                f"the model has scales of its own, as for quantization-aware training: {counted(scales)}",
+                remedy="pass a mapping without them, or compress the model and publish the result as it is",
             )
         remedy = "name a quantized checkpoint of this model, and pass the tensors under its names"
         if unknown:
@@ -201,6 +235,13 @@ class Reference:
         if name not in self._carried:  # it stays in memory, so that the reference may be deleted
             self._carried.update(read({name: self._stored[name]}))
         yield name, self._carried[name]
+
+
+def _differs(ours: Any, theirs: Any) -> bool:
+    """Compare two settings. Releases of transformers fill in different defaults, and those do not count."""
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        return any(_differs(ours[key], theirs[key]) for key in ours.keys() & theirs.keys())
+    return None not in (ours, theirs) and (list(ours) if isinstance(ours, tuple) else ours) != theirs
 
 
 def ties_head(config: Mapping[str, Any]) -> bool | None:

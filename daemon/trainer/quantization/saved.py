@@ -11,11 +11,12 @@ from typing import Any
 from ....protocol.dtypes import FLOAT_BYTES
 from ....storage.checkpoint.file_kinds import is_weights
 from ....storage.checkpoint.lost_tensors import counted
-from ...errors import BadInputError
+from ...errors import BadInputError, reason
 from .. import ranks
 from ..errors import BadTensorError
 from ..export.side_files import CONFIG
 from ..file_cast import cast_spec
+from ..file_filter import side_files_in
 from ..tensors.arrays import Reader
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.shard_writer import SHARD_BYTES, Writer
@@ -25,12 +26,17 @@ from .reference import Reference, ties_head
 
 
 def write_quantized(
-    reference: Reference, directory: Path, paths: Sequence[str], files: Path, dtype: Any, keep: Sequence[str]
+    reference: Reference,
+    directory: Path,
+    paths: Sequence[str],
+    files: Path,
+    dtype: Any,
+    keep: Sequence[str],
+    side_files: Path | None = None,
 ) -> tuple[list[str], list[str]]:
-    """Write the quantized weights and the reference's configuration to `files`. Raises BadInputError.
+    """Write the quantized weights and the side files to `files`. Raises BadInputError.
 
     `paths` are the files of `directory` that are published. Return those that this has not replaced, and warnings.
-    The reference's other side files are left to the caller.
     """
     shards = [path for path in paths if path.endswith(".safetensors") and "/" not in path]
     if not shards:
@@ -39,7 +45,12 @@ def write_quantized(
     stored, cast = stored_in(directory / path for path in shards), reference.cast(dtype, keep)
     groups = [Group({}, [name], partial(_read, name, each)) for name, each in stored.items()]
     specs = {name: cast_spec(name, each.spec, cast) for name, each in stored.items()}
-    export = reference.applied_to(Export(groups, specs, cast, METADATA), is_tied=_is_tied(directory))
+    own = _side_files(side_files) | {path: data for path, data in _side_files(directory).items() if path in paths}
+    config = _config(own.get(CONFIG, b"{}") if CONFIG in paths else b"{}", directory)
+    plain = Export(
+        groups, specs, cast, METADATA, side_files=reference.side_files(own), warnings=reference.compare(config)
+    )
+    export = reference.applied_to(plain, is_tied=False if ties_head(config) is False else None)
     assert export.quantization is not None
     if absent := sorted(export.quantization.required - export.specs.keys()):
         raise BadTensorError(
@@ -48,17 +59,25 @@ def write_quantized(
         )
     writer = Writer(files, ".part", shard_bytes=SHARD_BYTES, reader=Reader(), cast=export.cast)
     ranks.assemble(writer.write_planned(export.specs, export.tensors(), export.metadata), files)
-    for path in reference.CONFIGS & export.side_files.keys():
-        (files / path).write_bytes(export.side_files[path])
-    replaced = {*shards, *reference.CONFIGS, ranks.INDEX_NAME}
+    for path, data in export.side_files.items():
+        (files / path).parent.mkdir(parents=True, exist_ok=True)
+        (files / path).write_bytes(data)
+    replaced = {*shards, *own, *export.side_files, ranks.INDEX_NAME}
     return [path for path in paths if path not in replaced], [*export.warnings, *export.departures()]
 
 
-def _is_tied(directory: Path) -> bool | None:
+def _side_files(directory: Path | None) -> dict[str, bytes]:
     try:
-        return ties_head(json.loads((directory / CONFIG).read_bytes()))
-    except (OSError, ValueError, AttributeError):  # a trainer's broadcast has only weights
-        return None
+        return {path: (directory / path).read_bytes() for path in side_files_in(directory)} if directory else {}
+    except OSError as error:
+        raise BadInputError(f"cannot read {error.filename}: {reason(error)}") from None
+
+
+def _config(data: bytes, directory: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(data))
+    except (ValueError, TypeError) as error:
+        raise BadInputError(f"{directory / CONFIG} is not a JSON object: {error}", remedy="correct the file") from None
 
 
 def _read(name: str, stored: Stored, _inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -70,6 +70,8 @@ class Cast:
     no tensor is converted to another dtype of the same width."""
     widens: bool = True
     """Whether `per_tensor` may make a tensor wider."""
+    is_exact: bool = False
+    """Whether `per_tensor` also converts between F16 and BF16."""
 
     @property
     def name(self) -> str | None:
@@ -92,7 +94,7 @@ class Cast:
         target = self.name
         if self.per_tensor is not None:  # an unlisted vector may be a router bias, which needs its FP32
             target = self.per_tensor.get(name, target if dimensions >= 2 else None)
-            if target is not None and FLOAT_BYTES[target] == FLOAT_BYTES[dtype]:
+            if target is not None and FLOAT_BYTES[target] == FLOAT_BYTES[dtype] and not self.is_exact:
                 return None  # F16 and BF16 each hold values that the other lacks, and neither is a master
             if target is not None and FLOAT_BYTES[target] > FLOAT_BYTES[dtype] and not self.widens:
                 return None

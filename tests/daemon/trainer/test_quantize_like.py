@@ -274,7 +274,8 @@ def test_a_tied_head_is_neither_stale_nor_lost(publisher, head, model, served, t
     stored_copy = shutil.copytree(reference, tmp_path / "copy")
     config = json.loads((reference / "config.json").read_text())
     (stored_copy / "config.json").write_text(json.dumps(config | {"tie_word_embeddings": True}))
-    for publish, untied in ((publisher.publish_model, model), (publisher.publish, tmp_path / "plain")):
+    tied.lm_head.weight = torch.nn.Parameter(2 * tied.lm_head.weight)  # its configuration still says that it is tied
+    for publish, untied in ((publisher.publish_model, tied), (publisher.publish, tmp_path / "plain")):
         for tying in (headless, stored_copy):
             with pytest.raises(BadTensorError, match="has a head of its own"):
                 publish(untied, quantize_like=tying)
@@ -284,11 +285,25 @@ def test_a_tied_head_is_neither_stale_nor_lost(publisher, head, model, served, t
     assert "leaves out the trainer's 1 tensor (lm_head.weight)" in publisher.last.warnings[0]
 
 
-def test_an_fp16_trainer_keeps_the_values_of_its_fp32_tensors(publisher, head, model, served):
+def test_an_fp16_trainer_gets_the_dtypes_of_the_served_checkpoint(publisher, head, model, served):
     model.half().model.norm.float()
-    publisher.publish_model_async(model, quantize_like=served("int4")).result()
+    publisher.publish_model_async(model, quantize_like=(reference := served("int4"))).result()
     assert read_tensors(head.path())["model.norm.weight"].tolist() == [1] * 128
-    assert json.loads((head.path() / "config.json").read_text())["dtype"] == "float16"
+    assert layout(head.path()) == layout(reference)
+
+
+def test_a_trainer_s_template_wins_and_its_other_settings_are_compared(publisher, head, model, served, tmp_path):
+    ((reference := served("int4")) / "chat_template.jinja").write_text("old")
+    (tmp_path / "plain" / "tokenizer_config.json").write_text(json.dumps({"chat_template": "new"}))
+    publisher.publish(tmp_path / "plain", quantize_like=reference)
+    assert not (head.path() / "chat_template.jinja").exists()
+    assert json.loads((head.path() / "tokenizer_config.json").read_text()) == {"chat_template": "new"}
+
+    model.config.rope_parameters["rope_theta"] = 1e6
+    publisher.publish_model(model, quantize_like=reference)
+    assert "in the trainer's, rope_parameters is" in publisher.last.warnings[0]
+    with pytest.raises(BadTensorError, match="num_hidden_layers is 2 instead of 1"):
+        publisher.publish_model(new_model(num_hidden_layers=2), quantize_like=reference)
 
 
 def test_a_served_checkpoint_that_was_rewritten_is_not_read_at_the_old_offsets(publisher, model, served, tmp_path):
@@ -357,6 +372,9 @@ def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, 
         (plain, {"quantize_like": tmp_path / "absent"}, "no such directory"),
         (plain, {"quantize_like": ""}, "no such directory"),
         (plain, {"quantize_like": tmp_path / "plain"}, "has no quantization_config"),
+        (plain, {"base": True}, "a base cannot be quantized"),
+        (tmp_path / "plain", {"base": True}, "a base cannot be quantized"),
+        (plain | {f"{weight}_scale": torch.ones(128, 4)}, {}, "scales of its own"),
         (plain, {"dtype": "float16"}, "contradicts"),
         (plain, {"keep": ["*q_proj*"]}, "keep exempts .*q_proj"),
         (less, {}, "lacks .*q_proj"),
@@ -377,3 +395,5 @@ def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, 
         Reference(reference)
     assert "patchswarm[quantize]" in raised.value.remedy
     assert publisher.publish_model(model, quantize_like=served("fp8")) == 1
+    with pytest.raises(BadInputError, match="That version is quantized"):
+        publisher.publish_model(model)
