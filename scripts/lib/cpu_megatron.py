@@ -7,68 +7,19 @@ guard, and requests for a CUDA device get the CPU. Models use Megatron's own lay
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
-import builtins
 import contextlib
 import importlib
-import linecache
 import logging
 import os
-import sys
 import typing
 import warnings
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 import typing_extensions
-
-
-class _Placeholder(type):
-    """A class that also passes for a module, a decorator and any attribute of these."""
-
-    def __getattr__(cls, name: str) -> Any:
-        if name == "__version__":
-            return "0"
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return _Placeholder(name, (), {})
-
-    def __call__(cls, *arguments: Any, **_: Any) -> Any:
-        return arguments[0] if len(arguments) == 1 and callable(arguments[0]) else cls
-
-
-@contextlib.contextmanager
-def placeholders(*importers: str) -> Iterator[None]:
-    """Give the modules of these packages a placeholder for each missing package that they import at the top level."""
-    real = builtins.__import__
-
-    def lenient(name: str, *arguments: Any, **options: Any) -> Any:
-        try:
-            return real(name, *arguments, **options)
-        except ModuleNotFoundError as error:
-            caller = sys._getframe(1)  # noqa: SLF001
-            is_guarded = linecache.getline(caller.f_code.co_filename, caller.f_lineno).startswith(" ")
-            is_listed = caller.f_globals.get("__name__", "").partition(".")[0] in importers
-            if is_guarded or not is_listed or not f"{name}.".startswith(f"{error.name}."):
-                raise
-            return _Placeholder(name, (), {})
-
-    builtins.__import__ = lenient
-    try:
-        yield
-    finally:
-        builtins.__import__ = real
-
-
-def _on_cpu(function: Any) -> Any:
-    def call(*arguments: Any, **options: Any) -> Any:
-        if str(options.get("device")).startswith("cuda"):
-            options["device"] = "cpu"
-        return function(*arguments, **options)
-
-    return call
+from cpu_cuda import placeholders, redirect
 
 
 def _load() -> None:
@@ -80,20 +31,9 @@ def _load() -> None:
         engine.TEDotProductAttention = type("TEDotProductAttention", (torch.nn.Module,), {})  # a mock is no base class
         for name in ("bridge", "core.optimizer", "core.pipeline_parallel"):
             importlib.import_module(f"megatron.{name}")
-    for name in ("arange", "empty", "full", "ones", "tensor", "zeros"):
-        setattr(torch, name, _on_cpu(getattr(torch, name)))
-    vars(torch.cuda).update(
-        current_device=lambda: "cpu",
-        current_stream=torch.cpu.current_stream,
-        synchronize=lambda *_: None,
-        is_current_stream_capturing=lambda: False,
-    )
+    redirect()
     rotary: Any = importlib.import_module("megatron.core.models.common.embeddings.rotary_pos_embedding")
     rotary.torch = SimpleNamespace(**vars(torch) | {"device": lambda *_: torch.device("cpu")})
-    tensor: Any = torch.Tensor
-    type_name = tensor.type  # the optimizers accept only the names of CUDA types
-    tensor.type = lambda self, *to: type_name(self, *to) if to else type_name(self).replace("torch.", "torch.cuda.")
-    tensor.cuda = lambda self, *_, **__: self
     tracker = importlib.import_module("megatron.core.tensor_parallel.random").CudaRNGStatesTracker
     tracker.fork = lambda *_, **__: contextlib.nullcontext()
 

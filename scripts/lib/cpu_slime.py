@@ -1,6 +1,6 @@
 """Run a trainer script of slime or miles on a CPU, on a local Ray cluster of its own.
 
-    python -m cpu_slime CHECKOUT/train.py ARGUMENTS...
+    python -m cpu_slime SCRIPT ARGUMENTS...
 
 No file of the framework or of Megatron-LM is changed. `prepare` runs in the driver and in each Ray worker. Ray still
 schedules the ranks on its "GPU" resource, which is only a count.
