@@ -235,6 +235,7 @@ class SumPass:
         """Work for a slice of time. The reply is `pending` until the pass is complete, and then has the buckets."""
         relative, mismatched = self._map, set[str]()
         readback, until_s = relative.readback, time.monotonic() + seconds
+        begin = readback.sweep.units_before(self.cursor)
         while pending := self.cursor != self._end or self._fed_cursor is not None:
             if self._fed_cursor is not None:
                 kept = MappedCheckpoint(relative.kept.folder)
@@ -248,10 +249,12 @@ class SumPass:
         known = np.zeros(self._sums.size, bool)
         known[readback.sweep.order[: self.cursor.place]] = True
         mismatched.update(relative.ledger.mismatched(self._sums, self._signed, known))
+        compared, elements = map(readback.sweep.units_before, (self.cursor, self._end))
+        mismatched.update(relative.weights.underived(begin, compared, elements))
         return Reply(
             pending=pending,
-            compared=readback.sweep.units_before(self.cursor),
-            elements=readback.sweep.units_before(self._end),
+            compared=compared,
+            elements=elements,
             checked=len(relative.weights.direct),
             repacked=len(relative.weights.repacked),
             mismatched=tuple(sorted(mismatched)[:_MAX_NAMED]),

@@ -28,6 +28,7 @@ from .checks import holdings
 from .checks.comparison import Comparison
 from .checks.delta_check import DeltaCheck, derived_tensors, is_scratch, stale_modules
 from .checks.reload_check import Destination, Marks, Origin, destinations
+from .placement.formula import Derivation
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
 from .placement.parameter_patcher import Elements, WeightMap, write_all
@@ -80,6 +81,7 @@ class UpdateRefusedError(Exception):
 class _Staged:
     writes: list[Elements]
     sample: list[Elements]
+    derivations: list[Derivation]
     reloaded: set[str]
     changed: frozenset[str]
     uncompared: set[str]
@@ -478,7 +480,8 @@ class Worker(ABC):
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
-        return _Staged(writes, sample, reloaded, changed, uncompared, kinds, self.plan_refresh(), relative)
+        derivations = weights.derivations(changed | reloaded)
+        return _Staged(writes, sample, derivations, reloaded, changed, uncompared, kinds, self.plan_refresh(), relative)
 
     def _prepared(self) -> RelativeMap:
         if isinstance(self._relative, str):
@@ -576,6 +579,8 @@ class Worker(ABC):
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
             lost = write_all(staged.writes, compare=staged.movement is not None)
+        for each in staged.derivations:
+            each.write()
         sample = staged.sample
         if reload:
             resample = weights.sample
@@ -588,6 +593,8 @@ class Worker(ABC):
         else:
             staged.refresh()
         _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives
+        if wrong := next((each for each in staged.derivations if not each.holds()), None):
+            raise UpdateRefusedError(f"the engine treats the new value of {min(wrong.tensors)!r} in another way")
 
     def _compare(self, comparison: Comparison, path: str, *, sliced: bool, provisional: bool = False) -> Reply:
         if self._map is None or not self._calibrated:
@@ -678,7 +685,8 @@ def _scales_problem(scales: list[str]) -> str:
 
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
     try:
-        return all(map(Elements.match, weights.sample(checkpoint)))
+        wrong = filter(None, map(Elements.mismatch, weights.sample(checkpoint)))
+        return all(weights.derivations({name}) for name in wrong)  # the calibration renews the host's scales
     except ValueError:  # the reload gave a parameter another layout
         return False
 

@@ -22,7 +22,7 @@ class Cause(enum.Enum):
 
     ONLINE = (
         "The engine quantizes these weights while it loads them.",
-        "Publish the quantized weights, such as with fp8_block=128, and start the engine on those.",
+        "Publish the quantized weights, with quantize_like=DIR or fp8_block=128, and start the engine on those.",
     )
     LOADER = "The model's loader computes with these tensors, or derives others from them.", ""
     UNTRACED = "The model's loader fills some parameters in a way that the plugin cannot trace.", ""

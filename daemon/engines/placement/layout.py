@@ -25,6 +25,7 @@ from ..checkpoint import Format, formats_of
 from ..plugin_protocol import ReloadCause
 from ..slices import breathe
 from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes, runs_triton
+from .formula import Derivation, Formula
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
@@ -37,6 +38,8 @@ _log = logging.getLogger(__name__)
 _EXPERT: Final = re.compile(r"(?<=experts\.)\d+")
 _SAMPLE: Final = 256
 _BATCH: Final = 1 << 20
+_ON_HOST: Final = " as loaded"
+"""Ends the name under which placements know the host's copy of a parameter."""
 
 
 @dataclasses.dataclass
@@ -52,6 +55,8 @@ class _Findings:
     rounded: set[str] = dataclasses.field(default_factory=set)
     unrounded: set[str] = dataclasses.field(default_factory=set)
     """Modules that the engine requantizes, because their scales are no powers of two."""
+    underived: set[str] = dataclasses.field(default_factory=set)
+    """Modules whose formula does not give the tensors that they hold."""
 
 
 class Layout:
@@ -98,6 +103,11 @@ class Layout:
         for name in self.trace.sources:
             self._parameters.setdefault(_module(name), []).append(name)
         self._repackings: dict[str, Repacking] = {}
+        self._derivations: dict[str, Derivation] = {}
+        self._deriving: list[Derivation] = []
+        """The derivations whose tensors are direct."""
+        self._on_host: dict[str, torch.Tensor] = {}
+        """The inputs of all derivations, by the names that their placements use."""
         self._found = _Findings()
         self._requantized: set[str] = set()
         """Quantized modules that could not be probed and once differed. A later match may be chance."""
@@ -121,7 +131,7 @@ class Layout:
     def parameter(self, name: str) -> torch.Tensor:
         """Return the tensor that a placement names. Raises ValueError if its placements no longer hold."""
         module, _, attribute = name.rpartition(".")
-        tensor = getattr(self._modules[module], attribute, None)
+        tensor = self._on_host.get(name, getattr(self._modules[module], attribute, None))
         tensor = model_tensors(self._model).get(name) if tensor is None else tensor
         if not isinstance(tensor, torch.Tensor) or tensor_format(tensor) != self.formats[name]:
             raise ValueError(f"the engine changed the layout of {name}")
@@ -145,6 +155,15 @@ class Layout:
         breathe()
         self._warn()
         return []
+
+    def derivations(self, changed: Collection[str]) -> list[Derivation]:
+        """Return the derivations that must be written after a delta has changed these tensors."""
+        return [each for each in self._deriving if any(map(changed.__contains__, each.tensors))]
+
+    def underived(self, begin: int, end: int, total: int) -> set[str]:
+        """Check the derivations that belong to one slice of a pass. Return a tensor of each that does not hold."""
+        first, last = (len(self._deriving) * each // max(total, 1) for each in (begin, end))
+        return {min(each.tensors) for each in self._deriving[first:last] if not each.holds()}
 
     def repacked_by_cause(self) -> dict[tuple[str, str], set[str]]:
         """Divide the repacked tensors by their cause and its remedy. The result is empty before `calibrate`."""
@@ -184,14 +203,12 @@ class Layout:
             for name, fed in self._parameters.items()
             if names is not None and all(self.trace.sources[parameter].isdisjoint(names) for parameter in fed)
         }
-        moved = {name for name, each in self._repackings.items() if each.moves.keys() == self._as_loaded[name].keys()}
+        moved = {name for name, each in self._repackings.items() if each.moves}
         moved |= self.starved  # a probe is repeated only after a reload, so that must work without it
         known = {
             self._modules[name]
             for name in moved | {name for name in self._reshaped if _has_fnuz(self._modules[name])}
-            if self._as_loaded[name].keys() == _own(self._modules[name]).keys()
-            and len(self._fed(name)) == len(self._as_loaded[name])
-            and self.trace.unfilled.isdisjoint(self._fed(name))
+            if self._is_refilled(name)
         }
         return self._repacker.reloading(idle, known)
 
@@ -216,6 +233,7 @@ class Layout:
     def holds(self, checkpoint: Checkpoint, parameters: Collection[str]) -> bool:
         """Return whether parameters hold exactly what loading a checkpoint would put there."""
         unknown = self.trace.derived.union(*map(self._fed, self._reshaped - self._repackings.keys()))
+        unknown |= {f"{module}.{name}" for module, each in self._derivations.items() for name in each.loaded}
         return (self._placements.keys() - unknown).issuperset(parameters) and not any(
             self._differing(checkpoint, [each], *_offsets(each, np.arange(at, min(at + _BATCH, each.size))))[0]
             for name in parameters
@@ -225,6 +243,15 @@ class Layout:
 
     def _fed(self, module: str) -> list[str]:
         return self._parameters.get(module, [])
+
+    def _is_refilled(self, module: str) -> bool:
+        """Return whether a load fills each parameter that a module's post-processing has converted and still needs."""
+        own, fed = _own(self._modules[module]), self._fed(module)
+        return self.trace.unfilled.isdisjoint(fed) and all(
+            f"{module}.{name}" in fed
+            or (name in own and (not own[name].numel() or tensor_format(own[name]) == tensor_format(first)))
+            for name, first in self._as_loaded[module].items()
+        )
 
     def _is_quantized(self, module: str) -> bool:
         loaded = self._as_loaded.get(module) or _own(self._modules[module])
@@ -247,13 +274,35 @@ class Layout:
             if learned[kind] is None:
                 continue
             self._repackings[name] = learned[kind]
-            for parameter in self._parameters[name]:
+            copies = {parameter: self._placements.pop(parameter, []) for parameter in self._parameters[name]}
+            if learned[kind].formula:
+                self._derive(name, learned[kind].formula, copies)
+            for parameter, copied in copies.items():
                 attribute = parameter.rpartition(".")[2]
-                copied, moves = self._placements.pop(parameter, []), learned[kind].moves.get(attribute, [])
+                moves = learned[kind].moves.get(attribute, [])
                 if copied and moves:
                     with contextlib.suppress(IrregularError):
                         self._placements[parameter] = self._move(copied, moves, self._as_loaded[name][attribute], held)
         return not wanted.isdisjoint(self._repackings)
+
+    def _derive(self, module: str, formula: Formula, copies: Mapping[str, list[Placement]]) -> None:
+        """Place a module's per-tensor scales in host memory, from where a formula takes them."""
+        loaded, placements = {}, []
+        for name in formula.inputs:
+            parameter, meta = f"{module}.{name}", self._as_loaded[module][name]
+            copied = copies.get(parameter, [])
+            if (
+                sum(each.size for each in copied) == meta.numel()
+                and parameter not in self.trace.derived
+                and all(is_tensor_scale(each.tensor, self._layout[each.tensor]) for each in copied)
+            ):
+                on_host = parameter + _ON_HOST
+                loaded[name] = self._on_host[on_host] = torch.ones(meta.shape, dtype=meta.dtype, device="cpu")
+                self.formats[on_host] = tensor_format(loaded[name])
+                self._placements[parameter] = [dataclasses.replace(each, parameter=on_host) for each in copied]
+                placements += self._placements[parameter]
+        if loaded:
+            self._derivations[module] = Derivation(self._modules[module], formula, loaded, placements)
 
     def _move(
         self, copied: list[Placement], moves: list[Rearrangement], loaded: torch.Tensor, held: Checkpoint
@@ -270,15 +319,30 @@ class Layout:
             moved += [piece for move in moves for piece in move.after(each)]
         return moved
 
+    def _copy_scales(self, checkpoint: Checkpoint) -> None:
+        """Give the host's copy of the per-tensor scales the values of a checkpoint that the engine has loaded."""
+        for derivation in self._derivations.values():
+            breathe()
+            for each in derivation.placements:
+                sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
+                with torch.inference_mode():
+                    copy = self._on_host[each.parameter].view(-1)
+                    copy[targets] = checkpoint[each.tensor].reshape(-1)[sources].to(copy.dtype)
+
     def _compare(self, checkpoint: Checkpoint) -> _Findings:
         """Compare a sample of each placement, and all scales, which show whether the engine requantized."""
         found = _Findings(differing=self._reshaped - self._repackings.keys())
+        self._copy_scales(checkpoint)
+        for module, derivation in self._derivations.items():
+            breathe()
+            if not derivation.holds():
+                found.underived.add(module)
         samples: dict[Hashable, tuple[Indices, Indices]] = {}
         for parameter, placements in self._placements.items():
             breathe()
             module, _, attribute = parameter.rpartition(".")
             repacking, quantized = self._repackings.get(module), self._is_quantized(module)
-            if module in self._reshaped and not repacking:
+            if (module in self._reshaped and not repacking) or placements[0].parameter in self._on_host:
                 continue
             rounded = repacking is not None and attribute in repacking.rounded
             scales = rounded or (
@@ -346,17 +410,20 @@ class Layout:
         if direct != self.direct:
             self.direct = direct
             self.revision += 1
+        self._deriving = [each for each in self._derivations.values() if each.tensors <= direct.keys()]
         repacked = dict.fromkeys(self._untraced(self._repackings.keys()), Cause.UNTRACED) | repacked
         self.repacked = set(repacked)
         self._reloads = self._group()
         self._causes = {}
         for name, cause in repacked.items():
-            self._causes.setdefault(cause, set()).add(name)
+            if not name.endswith(".weight_shape"):  # it cannot change, so it never causes a reload
+                self._causes.setdefault(cause, set()).add(name)
 
     def _find_causes(self) -> dict[str, Cause]:
         """Return the tensors that cannot be patched. Of several causes, each gets the one that comes first in a load.
 
         Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
+        So are the scales of one formula.
         """
         sources = self.trace.sources
         computed = self.trace.opaque.union(*map(sources.__getitem__, self.trace.derived))
@@ -364,6 +431,10 @@ class Layout:
         causes = dict.fromkeys(computed - scales, Cause.LOADER)
         tensors = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
         unfilled = set(map(_module, self.trace.unfilled))
+        joint: list[set[str] | frozenset[str]] = [
+            names for module, names in tensors.items() if module not in self._repackings
+        ]
+        joint += [each.tensors for each in self._derivations.values()]
 
         def add(names: Iterable[str], cause: Cause) -> None:
             causes.update({name: cause for name in names if name not in causes})
@@ -372,8 +443,8 @@ class Layout:
             count = 0
             while len(causes) != count:
                 count = len(causes)
-                for module, names in tensors.items():
-                    if module not in self._repackings and (known := causes.keys() & names):
+                for names in joint:
+                    if known := causes.keys() & names:
                         add(names, causes[min(known)])
 
         spread()
@@ -412,6 +483,7 @@ class Layout:
             return loaded, of_post_processing(loaded, loaded, default)
         if probed:
             lost = set().union(*(self.trace.sources[n] for n in self._fed(module) if n not in self._placements))
+            lost |= self._derivations[module].tensors if module in found.underived else set()
             return lost, of_post_processing(loaded, lost, default) if lost else default
         if differs or _has_hidden_state(self._modules[module]):
             cause = of_post_processing(loaded, loaded, default)

@@ -313,7 +313,9 @@ class WeightMap(Layout):
 
         A cursor stays valid as long as the same tensors are direct.
         """
-        return self._current().verifier.verify(checkpoint, cursor, max_elements)
+        step = self._current().verifier.verify(checkpoint, cursor, max_elements)
+        wrong = self.underived(cursor, cursor + step.elements, step.total).union(step.mismatched)
+        return dataclasses.replace(step, mismatched=tuple(sorted(wrong)))
 
     def snapshot(self, checkpoint: Checkpoint) -> Callable[[], tuple[str, ...]]:
         """Sum all direct tensors now, and return a function that names those that differed from a checkpoint.
@@ -335,7 +337,7 @@ class WeightMap(Layout):
         found, listed = [], cache(partial(model_tensors, self._model))
         for name in names:
             path, _, attribute = name.rpartition(".")
-            tensor = getattr(module(path), "_parameters", {}).get(attribute)
+            tensor = getattr(module(path), "_parameters", {}).get(attribute, self._on_host.get(name))
             if tensor is None:  # a buffer, a plain attribute, or a name that the model makes up
                 tensor = getattr(module(path), attribute, None)
                 tensor = listed().get(name) if tensor is None else tensor

@@ -23,6 +23,7 @@ import numpy as np
 import torch
 
 from ..slices import breathe
+from .formula import MAX_BYTES, Formula, Recorder
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import Repacker, copy_module, discard, like, process_copy
@@ -40,6 +41,13 @@ _CONFIRMED: Final = 1 << 14
 _CHUNK_WORDS: Final = 1 << 22
 _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
+_SIGNED_NIBBLES: Final = bytes(each ^ 0x88 for each in range(256))
+"""TRT-LLM's kernels take INT4 in two's complement, and checkpoints offset it by 8."""
+_E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.float8_e4m3fn)
+_UNSIGNED_E5M3: Final = Field(
+    _E4M3.dtype, 0, 8, table=bytes(((_E4M3.half() * 128).view(torch.int16) >> 7 & 255).tolist())
+)
+"""Marlin's form of NVFP4's block scales."""
 _NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
 """torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
 
@@ -52,6 +60,8 @@ class Repacking:
     """The parameters whose elements are only moved. The engine computes with the others."""
     rounded: frozenset[str] = frozenset()
     """Scales that are only moved while they are powers of two. Others make the engine requantize the module."""
+    formula: Formula | None = None
+    """What the engine computes from all other parameters, if these are only per-tensor scales."""
 
 
 class _Values(NamedTuple):
@@ -149,7 +159,24 @@ class _Probe:
                 rounded.add(name)
         while moves and (dependent := self._dependent(moves, rounded, constant)):
             moves = {name: each for name, each in moves.items() if name not in dependent}
-        return Repacking(moves, frozenset(rounded & moves.keys()))
+        return Repacking(moves, frozenset(rounded & moves.keys()), self._formula(moves, constant))
+
+    def _formula(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> Formula | None:
+        """Record what becomes of the parameters that are not moved. Return None unless it explains all changes."""
+        rest = {name: each for name, each in self._loaded.items() if name not in moves and each.numel()}
+        if not (moves and rest and all(_is_scalars(name, each) for name, each in rest.items())):
+            return None
+        inputs = {name: _uniform(each, self._random.uniform(0.1, 0.9)) for name, each in rest.items()}
+        recorder = Recorder()
+        try:
+            for key, tensor in self._pass(inputs, recorder):
+                recorder.note(key.attribute, tensor)
+            changed = self._changes(inputs, constant)
+        except IrregularError:
+            return None
+        outputs = {Key("", name) for name in recorder.formula.outputs}
+        moved = {Key("", move.attribute) for each in moves.values() for move in each}
+        return recorder.formula if changed.keys() <= outputs <= self._targets - moved else None
 
     def _dependent(self, moves: dict[str, list[Rearrangement]], rounded: set[str], constant: _Snapshot) -> list[str]:
         """Return the parameters whose result depends on other parameters, such as scales that are multiplied."""
@@ -221,6 +248,7 @@ class _Probe:
                     as_integers(values)[0] = 0x80  # a conversion may treat only -0 differently
             return _Values(indices, values)
         exponents = self._random.uniform(-12, 3, indices.size)
+        exponents[-1] = 3.7  # among the markers the first is the largest, so a maximum would look like its copy
         signs = self._random.choice([-1, 1], indices.size) if signed else 1
         return _Values(indices, torch.from_numpy(signs * 2 ** (exponents.round() if rounded else exponents)).to(dtype))
 
@@ -249,13 +277,22 @@ class _Probe:
                 changes[key] = _Change(*torch.cat(parts, 1).numpy())
         return changes
 
-    def _pass(self, inputs: Mapping[str, _Values]) -> Iterator[tuple[Key, torch.Tensor]]:
-        """Post-process a scratch module, and yield the tensors that it holds, without aliases."""
+    def _pass(
+        self, inputs: Mapping[str, _Values], recorder: Recorder | None = None
+    ) -> Iterator[tuple[Key, torch.Tensor]]:
+        """Post-process a scratch module, and yield the tensors that it holds, without aliases.
+
+        A recorder follows the parameters that have inputs.
+        """
         breathe()  # no scratch memory is held here
         live = {*self._live, *self._shared, *storages(self._module, _HELPER_DEPTH)}
         loaded = self._parameters(inputs)
+        if recorder:
+            for name in inputs:
+                recorder.follow(name, loaded[name])
         try:
-            scratch = process_copy(self._repacker, self._template, loaded, live)
+            with recorder or contextlib.nullcontext():
+                scratch = process_copy(self._repacker, self._template, loaded, live)
         except (AssertionError, ValueError) as error:  # engines check some scales, and so compute with them
             raise IrregularError(error) from error
         try:
@@ -338,12 +375,13 @@ class _Markers:
 
     def _fields(self, target: torch.dtype) -> list[Field]:
         if self._lanes > 1:
-            return [Field(self._dtype, 0, 4)]
+            return [Field(self._dtype, 0, 4), Field(self._dtype, 0, 4, table=_SIGNED_NIBBLES)]
         fnuz = Field(self._dtype, 0, 8 * self._dtype.itemsize, fnuz=True)
         if (self._dtype, target) == (torch.float8_e4m3fn, torch.float8_e4m3fnuz):
             return [fnuz]
         kept = [target, self._dtype] if _is_wide(target) else [self._dtype]
-        return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT, fnuz]
+        recoded = [_UNSIGNED_E5M3] if self._dtype == _UNSIGNED_E5M3.dtype else []
+        return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT, fnuz, *recoded]
 
     def _moves(
         self, attribute: str, dtype: torch.dtype, field: Field, targets: Indices, numbers: Indices
@@ -431,6 +469,11 @@ def _constant(dtype: torch.dtype) -> torch.Tensor:
 
 def _is_wide(dtype: torch.dtype) -> bool:
     return dtype.is_floating_point and dtype.itemsize in {2, 4}
+
+
+def _is_scalars(name: str, parameter: torch.Tensor) -> bool:
+    """Return whether a parameter may hold one scale for each matrix of its module."""
+    return "scale" in name and _is_wide(parameter.dtype) and parameter.dim() < 3 and parameter.nbytes <= MAX_BYTES
 
 
 def _is_probed(dtype: torch.dtype) -> bool:

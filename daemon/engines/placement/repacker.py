@@ -56,8 +56,8 @@ class Repacker(ABC):
     ) -> contextlib.AbstractContextManager[None]:
         """Return the context for a reload that gives the `idle` modules no tensors.
 
-        The `known` modules keep their parameters' names, and a load only fills these and moves their elements. Where a
-        probe ran out of memory, the moving is assumed. Modules in FNUZ count too, as no loader can write that format.
+        A load fills the `known` modules, and a probe has shown that they can be post-processed again. Where it ran out
+        of memory, that is assumed. Modules in FNUZ count too, as no loader can write that format.
         """
         return contextlib.nullcontext()
 

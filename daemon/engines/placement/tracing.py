@@ -55,10 +55,15 @@ class Field(NamedTuple):
     In that format, the same bits mean half as much and those of -0 mean NaN. So weights lose the sign of their zeros,
     and scales are doubled.
     """
+    table: bytes = b""
+    """What the kernel stores for each of the 256 values of a byte, if it recodes them. Nor is that read back."""
 
     def cast(self, values: torch.Tensor) -> torch.Tensor:
         """Return the elements, in `dtype`, from which the field takes its bits. The values are on the host."""
         values = values.to(self.dtype)
+        if self.table:
+            recoded = np.frombuffer(self.table, np.uint8).take(values.view(torch.uint8).numpy())
+            return torch.from_numpy(recoded).view(self.dtype)
         if not self.fnuz:
             return values
         if self.dtype == torch.float8_e4m3fn:

@@ -62,7 +62,7 @@ class _Reading(NamedTuple):
     @classmethod
     def of(cls, shape: Shape, kind: Kind) -> _Reading:
         field = kind.field or Field(kind.target, 0, kind.bits)
-        cast = field if field.dtype != kind.source or field.fnuz else None
+        cast = field if field.dtype != kind.source or field.fnuz or field.table else None
         nibbles, stored = kind.bits // 4, 2 * field.dtype.itemsize
         *outer, run = by_target(shape.axes)
         count = 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
@@ -15,6 +16,8 @@ from ..placement.tracing import extent, tensor_format
 from ..worker import UpdateRefusedError
 
 _RECORD: Final = "_patchswarm_as_loaded"
+_CONVERTED: Final = re.compile(r"is_\w+_converted")
+"""Flags with which a module skips its next post-processing."""
 
 
 def record_parameters(model: torch.nn.Module) -> None:
@@ -46,6 +49,7 @@ class SglangRepacker(Repacker):
         from sglang.srt.model_loader.utils import set_default_torch_dtype
 
         method: Any = module.quant_method
+        _forget_conversion(module)
         with set_default_torch_dtype(self._dtype):
             method.process_weights_after_loading(module)
 
@@ -77,7 +81,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
     SGLang post-processes every module after a partial reload, which interleaves rows a second time. The `idle` modules,
     which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, or into what it
-    has converted to FNUZ, so the `known` modules get their first formats back until they are processed again.
+    has converted for Marlin or to FNUZ, so the `known` modules get their first formats back until they are processed.
     """
     from sglang.srt.model_loader import loader
 
@@ -87,9 +91,11 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
     def restore_all(model: torch.nn.Module, device: torch.device) -> None:
         busy = [each for each in every(model) if each[0] not in idle]
+        waiting = [module for module, _ in busy if module in known and module not in serving]
+        data = {each: {name: own.data for name, own in each.named_parameters(recurse=False)} for each in waiting}
         with _replaced(loader, "_modules_with_quant_method", lambda _: busy):
             restore(model, device)
-        serving.update({module: _unpack(module) for module, _ in busy if module in known and module not in serving})
+        serving.update({module: _unpack(module, data[module]) for module in waiting})
 
     def in_place(model: torch.nn.Module) -> Iterator[tuple[torch.nn.Module, Any]]:
         for module, method in every(model):
@@ -111,18 +117,25 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
 def _is_converted_once(module: torch.nn.Module) -> bool:
     """Return whether byte scales became those of block FP8 in FNUZ. SGLang then forgets the checkpoint's format."""
-    casts = {(first.dtype, getattr(module, name).dtype) for name, first in vars(module)[_RECORD].items()}
+    casts = {(first.dtype, getattr(module, name, first).dtype) for name, first in vars(module)[_RECORD].items()}
     return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)
 
 
-def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Restore the parameters' formats from before post-processing, in place if possible. Return their old data."""
+def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Restore the parameters' formats from before post-processing, in place if possible. Return their old data.
+
+    `serving` is that data from before SGLang's own attempt, which may restore a shape without its dtype.
+    """
     old = {}
+    _forget_conversion(module)
     for name, first in vars(module)[_RECORD].items():
+        held = name if hasattr(module, name) else name.removesuffix("_packed")  # Marlin's weights lose this suffix
+        if held != name:
+            module.register_parameter(name, torch.nn.Parameter(getattr(module, held).data, requires_grad=False))
         parameter = getattr(module, name)
         # Post-processing may also put a bare parameter of the same format in its place, which has no weight loader.
         if tensor_format(parameter) != tensor_format(first) or not vars(first).keys() <= vars(parameter).keys():
-            old[name] = data = parameter.data
+            old[held] = data = serving.get(held, parameter.data)
             if extent(data) == data.numel() and data.nbytes >= first.nbytes:  # copies of all layers would not fit
                 memory = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
                 parameter.data = memory[: first.nbytes].view(first.dtype).view(first.shape)
@@ -132,6 +145,10 @@ def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
             vars(parameter).clear()
             vars(parameter).update(vars(first))
     return old
+
+
+def _forget_conversion(module: torch.nn.Module) -> None:
+    vars(module).update(dict.fromkeys(filter(_CONVERTED.fullmatch, vars(module)), False))
 
 
 def _move_back(module: torch.nn.Module, old: dict[str, torch.Tensor]) -> None:

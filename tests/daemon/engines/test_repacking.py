@@ -100,6 +100,11 @@ def pack_exponents(layer):
     layer.scale.data = exponents.repeat_interleave(8, 1)[:, :12].contiguous().view(torch.int32).view(torch.float32)
 
 
+def unsigned_e5m3(weight):
+    """As Marlin stores NVFP4's block scales."""
+    return ((weight.half() * 128).view(torch.int16) << 1).view(FP8)[..., 1::2].contiguous()
+
+
 def keep_both(layer):
     layer.extra = layer.scale.data.mT.contiguous()
 
@@ -128,6 +133,8 @@ MOVES = {
     "words as bytes": (torch.int32, on_weight(lambda w: w.view(torch.uint8).flip(0))),
     "nibbles of bytes": (torch.uint8, on_weight(scatter_nibbles)),
     "nibbles of words": (torch.int32, on_weight(scatter_nibbles)),
+    "signed nibbles": (torch.int32, on_weight(lambda w: w.view(torch.uint8).flip(0) ^ 0x88)),
+    "bytes recoded": (FP8, on_weight(unsigned_e5m3)),
     "exponents": (FP8, pack_exponents),
     "fnuz": (FP8, to_fnuz),
     "second copy": (FP8, keep_both),

@@ -1,0 +1,127 @@
+"""Per-tensor scales that an engine merges and multiplies are patched, by a replay of its own operations.
+
+tests/engines/test_layouts.py runs the engines' own code for NVFP4.
+"""
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from daemon.engines.test_relative import Repacking, flip, rig  # noqa: E402, F401
+
+from patchswarm.daemon.engines import relative  # noqa: E402
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
+
+EXPERTS, ROWS = 3, 8
+
+
+class Experts(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        shapes = {"weight": (EXPERTS, 2, ROWS, 16), "scale_2": (EXPERTS, 2), "input_scale": (EXPERTS, 2)}
+        for name, shape in shapes.items():
+            dtype = torch.uint8 if name == "weight" else torch.float32
+            self.register_parameter(name, torch.nn.Parameter(torch.zeros(shape, dtype=dtype), requires_grad=False))
+
+
+class Engine(torch.nn.Module, Repacker):
+    def __init__(self, convert, tensors):
+        torch.nn.Module.__init__(self)
+        Repacker.__init__(self)
+        self.convert, self.layers = convert, torch.nn.ModuleList([Experts(), Experts()])
+        self.load_weights(tensors.items())
+        for layer in self.layers:
+            convert(layer)
+
+    def load_weights(self, weights):
+        for name, tensor in weights:
+            layer, expert, half, kind = name.split(".")
+            getattr(self.layers[int(layer)], kind).data[int(expert), int(half)].copy_(tensor)
+
+    def as_loaded(self, module):
+        return dict(Experts().to("meta").named_parameters()) if isinstance(module, Experts) else {}
+
+    def process(self, module):
+        self.convert(module)
+
+    def values(self):
+        return [[each.tolist() for each in (*layer.parameters(), layer.gain)] for layer in self.layers]
+
+
+def fold(layer):
+    """As for TRT-LLM's kernels: gate and up share a scale, which is multiplied by the largest of the inputs' scales."""
+    if not torch.allclose(layer.scale_2[:, 0], layer.scale_2[:, 1]):
+        layer.scale_2.data = layer.scale_2.data.amax(1, keepdim=True)
+    layer.weight.data = layer.weight.data.flip(1)
+    layer.input_scale.data = layer.input_scale.max().expand(EXPERTS)
+    layer.scale_2.data = layer.scale_2[:, 0].contiguous()
+    layer.scale_2.data.mul_(layer.input_scale)
+    layer.gain = torch.full((EXPERTS,), 7.0) / layer.scale_2
+
+
+def checkpoint(seed):
+    random, tensors = torch.Generator().manual_seed(seed), {}
+    for module in (f"{layer}.{expert}" for layer in (0, 1) for expert in range(EXPERTS)):
+        scale = torch.rand((), generator=random)
+        for half in (0, 1):
+            tensors[f"{module}.{half}.weight"] = torch.randint(256, (ROWS, 16), generator=random, dtype=torch.uint8)
+            tensors[f"{module}.{half}.scale_2"] = scale.clone()
+            tensors[f"{module}.{half}.input_scale"] = torch.rand((), generator=random)
+    return tensors
+
+
+@pytest.mark.parametrize("files", [True, False])
+async def test_new_scales_are_patched_and_what_follows_from_them_is_verified(rig, files, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(relative, "SMALL_KEPT_BYTES", 0)
+    versions = [checkpoint(seed) for seed in range(3)]
+    engine = Engine(fold, versions[0])
+    await rig.start([Repacking(engine)], versions)
+    address = engine.layers[1].gain.data_ptr()
+    for version in versions[1:]:
+        assert not (await rig.step(files=files)).reload
+        assert engine.values() == Engine(fold, version).values()
+    assert engine.layers[1].gain.data_ptr() == address
+    weights = rig.workers[0]._map
+    assert (await rig.verify(), weights.verify(versions[2]).mismatched) == ([], ())
+    assert "0.0.0.scale_2" in weights.verify(versions[1]).mismatched
+    flip(engine.layers[1].gain)
+    assert [name[:2] for name in weights.verify(versions[2]).mismatched] == ["1."]
+    assert [name[:2] for name in await rig.verify()] == ["1."]
+
+
+async def test_scales_for_which_the_engine_takes_another_branch_are_refused_and_then_reloaded(rig):  # noqa: F811
+    versions = [checkpoint(0), checkpoint(0) | {"1.2.1.scale_2": torch.tensor(3.0)}]
+    await rig.start([Repacking(Engine(fold, versions[0]))], versions)
+    with pytest.raises(Exception, match="in another way"):
+        await rig.step()
+    assert repacked(fold, versions[1]) == {name for name in versions[1] if name[0] == "1" and "scale" in name}
+
+
+def repacked(convert, tensors):
+    engine = Engine(convert, tensors)
+    weights = WeightMap(engine, tensors, engine)
+    assert weights.calibrate(tensors) == []
+    return weights.repacked
+
+
+def as_number(layer):
+    layer.largest = layer.scale_2.max().item()
+
+
+def outside_torch(layer):
+    layer.gain = torch.tensor(layer.scale_2.tolist()) * layer.scale_2
+
+
+def in_a_helper(layer):
+    layer.kernel = {"gain": 1 / layer.scale_2}
+
+
+def with_the_weights(layer):
+    layer.gain = layer.weight.float().mean((2, 3)) * layer.scale_2
+
+
+@pytest.mark.parametrize("convert", [as_number, outside_torch, in_a_helper, with_the_weights])
+def test_scales_whose_effects_a_replay_would_miss_are_reloaded(convert):
+    tensors = checkpoint(0)
+    assert repacked(convert, tensors) >= {name for name in tensors if name.endswith("scale_2")}
