@@ -20,6 +20,7 @@ from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from ..errors import BadInputError
+from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy
 from ..trainer.publisher import Publisher
@@ -139,7 +140,9 @@ class PublishingWorker:
             base = local_copy(worker.cfg.policy.model.path)
             self._patchswarm = (
                 Publisher(stream, side_files=base) if isinstance(stream, str) else stream,
-                MegatronModel(worker.actor_module, worker.bridge) if is_megatron else worker.model.model,
+                MegatronModel(worker.actor_module, worker.bridge)
+                if is_megatron
+                else _described_truly(worker.model.model),
             )
         if is_megatron:  # MXFP8 parameters need the optimizer's help before they are gathered
             module = importlib.import_module("skyrl.backends.skyrl_train.workers.megatron.param_sync")
@@ -147,6 +150,18 @@ class PublishingWorker:
         publisher, model = self._patchswarm
         version = publisher.publish_model(model, **options)
         return version, metrics_of(publisher.last) if publisher.last else {}
+
+
+def _described_truly(model: Any) -> Any:
+    """Correct what a transformers model says about itself after SkyRL's FSDP strategy has prepared it."""
+    # Its move to the meta device unties the head. With a tied config, engines would restart once the head has changed.
+    if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
+        model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
+    if module := distributed():  # only rank 0 may have loaded the checkpoint, and knows how its names were changed
+        conversions = [getattr(model, "_weight_conversions", None)]
+        module.broadcast_object_list(conversions)
+        model._weight_conversions = conversions[0]  # noqa: SLF001
+    return model
 
 
 class FleetClient:

@@ -2,7 +2,9 @@
 
 import asyncio
 import base64
+import copy
 import io
+import json
 import sys
 from functools import reduce
 from types import SimpleNamespace
@@ -22,7 +24,6 @@ DEFAULTS = {
     "trainer.strategy": "fsdp",
     "trainer.placement.colocate_all": False,
     "trainer.policy.model.lora.rank": 0,
-    "trainer.policy.language_model_only": False,
     "trainer.fully_async.simulate_training": False,
     "generator.vision_language_generator": False,
     "generator.sampling_params.max_generate_length": 9,
@@ -176,11 +177,11 @@ class Trainer:
     """Calls its one worker in a thread, where SkyRL would call Ray actors."""
 
     def __init__(self, model):
-        self.global_step, self.all_metrics, self._model = 0, {}, model
+        self.global_step, self.all_metrics, self.model = 0, {}, model
 
     def build_models(self, policy, _critic, _reference):
         worker = policy()
-        worker.cfg, worker.model = self.cfg.trainer, SimpleNamespace(model=self._model)
+        worker.cfg, worker.model = self.cfg.trainer, SimpleNamespace(model=self.model)
 
         def call(_dispatch, name, *arguments):
             return [asyncio.to_thread(getattr(worker, name), *arguments)]
@@ -207,3 +208,26 @@ def test_each_weight_sync_publishes_the_policy_with_the_users_options(head, tmp_
     assert trainer.all_metrics["patchswarm/version"] == 2
     wide = [name for name, tensor in models.read_tensors(head.path()).items() if tensor.element_size() == 4]
     assert wide == ["model.norm.weight"]
+
+
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_the_config_says_whether_skyrl_has_untied_the_head(head, tmp_path, is_tied):
+    models = pytest.importorskip("real_engines.models")
+    trainer, _ = built(models.write_model(tmp_path / "base"))
+    if not is_tied:
+        trainer.model.lm_head.weight = copy.deepcopy(trainer.model.lm_head.weight)
+    asyncio.run(trainer.dispatch.save_weights_for_sampler())
+    assert json.loads((head.path() / "config.json").read_text())["tie_word_embeddings"] == is_tied
+    assert ("lm_head.weight" in models.read_tensors(head.path())) != is_tied
+
+
+def test_quantize_like_gives_each_version_the_format_that_the_engines_serve(head, tmp_path):
+    models = pytest.importorskip("real_engines.models")
+    base = models.write_model(tmp_path / "base")
+    served = models.write_block_fp8(base, tmp_path / "served", "mlp")
+    trainer, _ = built(base, quantize_like=served)
+    asyncio.run(trainer.dispatch.save_weights_for_sampler())
+    published, expected = (
+        {name: tensor.dtype for name, tensor in models.read_tensors(folder).items()} for folder in (head.path(), served)
+    )
+    assert published == expected
