@@ -1,6 +1,6 @@
 """Write and read quantized checkpoints from the formats' definitions, with no code of ours or of compressed-tensors.
 
-Tests name these checkpoints in `quantize_like`, and read the published versions back.
+Tests name these checkpoints in `quantize_like`, and read the published versions back. Only `write_like` runs our code.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from safetensors.torch import load_file, save_file
+
+from patchswarm.daemon.trainer.quantization import saved
+from patchswarm.daemon.trainer.quantization.reference import Reference
 
 _E2M1: Final = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 _FUSED: Final = re.compile(r"\b((q|k|v)_proj|q_a_proj|kv_a_proj_with_mqa)\b|\b(gate|up)_proj\b")
@@ -84,6 +87,13 @@ def write_quantized(plain: Path, folder: Path, name: str, layers: str = r"layers
     (folder / "config.json").write_text(
         json.dumps(config | {"quantization_config": {**spelling.scheme, skip: ignored}})
     )
+    return folder
+
+
+def write_like(plain: Path, folder: Path, reference: Path) -> Path:
+    """Copy a 16-bit checkpoint as `patchswarm publish --quantize-like` would publish it."""
+    shutil.copytree(plain, folder, ignore=shutil.ignore_patterns("*.safetensors*"))
+    saved.write_quantized(Reference(reference), plain, [each.name for each in plain.iterdir()], folder, None, ())
     return folder
 
 

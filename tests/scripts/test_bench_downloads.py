@@ -64,7 +64,11 @@ def test_codec_on_training_steps(monkeypatch, file):
 def test_codec_beside_arc(tiny_model, monkeypatch, file):
     monkeypatch.setattr("benchmarks.codec_arc.MODEL", str(tiny_model))
     monkeypatch.setattr("benchmarks.codec_arc.WARM_UP_STEPS", 1)
-    found = tiny_runs.run("benchmarks.codec", "--quick --only arc", file)["SmolLM2 step-2"]
+    report = tiny_runs.run("benchmarks.codec", "--quick --only arc", file)
+    found = report["SmolLM2 step-2"]
+    assert found.keys() > {"fp8", "mxfp8", "nvfp4", "nvfp4_recomputed", "mxfp4", "int4"}
+    assert found["nvfp4"]["patchswarm"]["rescaled share"] == 0
+    assert 0 < report["recomputed global scales"]["chance"] < 0.01
     assert list(found["BF16"]) == ["patchswarm", "arc_v2", "arc_v3", "xor_zstd"]
 
 

@@ -1,4 +1,4 @@
-"""Measure the patches of real training steps of SmolLM2, beside Fireworks' ARC and XOR + zstd, and in four formats.
+"""Measure the patches of real training steps of SmolLM2, beside Fireworks' ARC and XOR + zstd, and in each format.
 
 Every codec goes from safetensors files to a patch, and then patches a copy of the old file in place, which must equal
 the new one. ARC is the `fireworks-delta-compression` package itself. Times are CPU seconds of all threads.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import filecmp
 import importlib
+import re
 import shutil
 import tempfile
 import time
@@ -38,8 +39,11 @@ GROUP = 4
 NEW_TOKENS = 8
 WARM_UP_STEPS = 24
 """Steps taken before any is measured. Adam's first steps move every weight by the whole learning rate."""
-FP8_BLOCK = 64
-"""SmolLM2's width of 576 is not a multiple of the usual 128."""
+QUANTIZED = ("fp8", "fp8_ue8m0", "mxfp8", "nvfp4", "mxfp4", "int4")
+"""The formats of `quantized_checkpoints` that `quantize_like` is given."""
+RECOMPUTED = "nvfp4_recomputed"
+"""NVFP4 with global scales from each step's peaks, as miles exports it."""
+FUSED = re.compile(r"(?<=self_attn\.)[qkv](?=_proj)|(gate|up)(?=_proj)")
 XOR_BYTES = 64 << 20
 
 Patch = tuple[int, Callable[[Path], None]]
@@ -61,25 +65,69 @@ def spread_masters(model: Any) -> None:
             raise SystemExit("spreading the masters changed a served weight")
 
 
-def save(model: Any, folder: Path) -> None:
-    """Write the model to the subfolders FP32, BF16, FP8 and UE8M0, which is FP8 with power-of-two scales."""
-    safetensors, fp8 = map(importlib.import_module, ("safetensors.torch", "patchswarm.daemon.trainer.quantization.block_fp8"))
-    masters = {name: weight.detach() for name, weight in model.named_parameters()}
-    served = {name: weight.bfloat16() for name, weight in masters.items()}
-    forms = {"FP32": masters, "BF16": served, "FP8": dict(served), "UE8M0": dict(served)}
-    for name in (name for name in served if name.endswith("_proj.weight")):
-        for form in ("FP8", "UE8M0"):
-            pair = fp8.quantize(served[name], FP8_BLOCK, power_of_two=form == "UE8M0")
-            forms[form][name], forms[form][f"{name}_scale_inv"] = pair
-    for form, tensors in forms.items():
-        (folder / form).mkdir(parents=True)
-        safetensors.save_file(tensors, folder / form / WEIGHTS)
+def save(model: Any, folder: Path, forms: tuple[str, ...]) -> None:
+    """Write the model to one subfolder for each of `forms`, which are FP32 or BF16."""
+    for form in forms:
+        tensors = {name: weight.detach() for name, weight in model.named_parameters()}
+        tensors = {name: each.bfloat16() if form == "BF16" else each for name, each in tensors.items()}
+        model.config.save_pretrained(folder / form)
+        importlib.import_module("safetensors.torch").save_file(tensors, folder / form / WEIGHTS)
 
 
-def train(folder: Path, measured: int) -> Iterator[Path]:
+def quantize(step: Path, form: str, start: Path) -> Path:
+    """Write a step like the checkpoint that another tool has made of the run's start, and return its folder."""
+    other_tool = importlib.import_module("quantized_checkpoints")
+    if not (folder := step / form).exists():
+        if form == RECOMPUTED:
+            other_tool.write_quantized(step / "BF16", folder, "nvfp4")
+        else:
+            if not (start / form).exists():
+                other_tool.write_quantized(start / "BF16", start / form, form)
+            other_tool.write_like(step / "BF16", folder, start / form)
+    return folder
+
+
+def peaks_of(model: Any) -> Any:
+    """Return the masters' largest magnitude in each module that has one global scale in an engine."""
+    peaks: dict[str, float] = {}
+    for name, weight in model.named_parameters():
+        if name.endswith("_proj.weight"):
+            module = FUSED.sub("", name)
+            peaks[module] = max(peaks.get(module, 0), *(abs(float(each)) for each in weight.detach().aminmax()))
+    return importlib.import_module("torch").tensor(list(peaks.values()))
+
+
+def recomputed_scales(peaks: list[Any]) -> dict[str, float]:
+    """Count how often a global scale that follows its module's BF16 peak changes, given `peaks_of` each step.
+
+    Such changes are too rare to count well. The chance is that of the rounding model, for the peaks' real movements.
+    """
+    table = importlib.import_module("torch").stack(peaks)
+    moves, served = table.diff(dim=0).abs(), table.bfloat16().float()
+    spacings = 2.0 ** (table[:-1].log2().floor() - 7)
+    return {
+        "chances to change": moves.numel(),
+        "changes": int(served.diff(dim=0).count_nonzero()),
+        "median peak": float(table.median()),
+        "mean movement": float(moves.mean()),
+        "chance": float((moves / spacings).clamp(max=1).mean()),
+    }
+
+
+def rescaled_share(old: Path, new: Path) -> float:
+    """Return the share of a checkpoint's bytes in the modules whose global scale has changed."""
+    before, after = map(importlib.import_module("quantized_checkpoints").read_tensors, (old, new))
+    modules = {name: FUSED.sub("", name).rpartition(".")[0] for name in after}
+    changed = {modules[name] for name in after if name.endswith("scale_2") and not before[name].equal(after[name])}
+    sizes = {name: int(each.nbytes) for name, each in after.items()}
+    return sum(sizes[name] for name in after if modules[name] in changed) / sum(sizes.values())
+
+
+def train(folder: Path, measured: int, peaks: list[Any]) -> Iterator[Path]:
     """Take GRPO-style steps (AdamW, lr 1e-6, FP32 masters). Yield the last warm-up step and `measured` more, saved.
 
-    The reward is the length of a sampled answer in characters, which varies within every group.
+    The reward is the length of a sampled answer in characters, which varies within every group. The first
+    weights are saved as `start`, and `peaks` gets `peaks_of` each step from the middle of the warm-up on.
     """
     torch, transformers = map(importlib.import_module, ("torch", "transformers"))
     torch.manual_seed(0)
@@ -87,6 +135,7 @@ def train(folder: Path, measured: int) -> Iterator[Path]:
     tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
     model = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     spread_masters(model)
+    save(model, folder / "start", ("BF16",))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, fused=True)
     for step in range(1, WARM_UP_STEPS + measured + 1):
         prompt = tokenizer([f"On day {step} of the journey,"] * GROUP, return_tensors="pt")
@@ -98,8 +147,10 @@ def train(folder: Path, measured: int) -> Iterator[Path]:
         (-advantages[:, None, None] * log_probs).mean().backward()
         optimizer.step()
         optimizer.zero_grad()
+        if step >= WARM_UP_STEPS // 2:
+            peaks.append(peaks_of(model))
         if step >= WARM_UP_STEPS:
-            save(model, path := folder / f"step-{step}")
+            save(model, path := folder / f"step-{step}", ("FP32", "BF16"))
             yield path
 
 
@@ -195,9 +246,19 @@ def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
     importlib.import_module("fireworks_delta_compression")  # fail before the training, and keep it out of the times
     with tempfile.TemporaryDirectory(prefix="arc-", dir="/dev/shm") as folder:
         work = Path(folder)
-        for old, new in pairwise(train(work, 1 if quick else 3)):
+        peaks: list[Any] = []
+        for old, new in pairwise(train(work, 1 if quick else 3, peaks)):
             cases = compare({**OURS, **ARC, "xor_zstd": encode_xor}, old / "BF16", new / "BF16", work)
-            others = {form: compare(OURS, old / form, new / form, work) for form in ("FP8", "UE8M0", "FP32")}
+            others = {"FP32": compare(OURS, old / "FP32", new / "FP32", work)}
+            for form in (*QUANTIZED, RECOMPUTED):
+                pair = quantize(old, form, work / "start"), quantize(new, form, work / "start")
+                others[form] = compare(OURS, *pair, work)
+                others[form]["patchswarm"]["rescaled share"] = share = rescaled_share(*pair)
+                print(f"  {share:.2%} of the bytes are in modules with a new global scale")
+                if form != RECOMPUTED:
+                    size = others[form]["patchswarm"]["size"] / cases["patchswarm"]["size"]
+                    targets.append(Target(f"{form} patch over BF16 patch, {new.name}", size, 1.0, unit="x"))
+                shutil.rmtree(pair[0])
             report[f"SmolLM2 {new.name}"] = {"BF16": cases, **others}
             for figure, ours in cases["patchswarm"].items():
                 best = min(cases[name][figure] for name in ARC)
@@ -205,3 +266,5 @@ def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
             share = cases["patchswarm"]["size"] / others["FP32"]["patchswarm"]["size"]
             targets.append(Target(f"BF16 patch over FP32 patch, {new.name}", share, 0.01))
             shutil.rmtree(old)
+    report["recomputed global scales"] = found = recomputed_scales(peaks)
+    print("NVFP4's global scales, if recomputed:", ", ".join(f"{name} {value:.4g}" for name, value in found.items()))
