@@ -87,6 +87,7 @@ ARGUMENTS |= {f"{kind}-moe-defaults": "" for kind in FAMILIES if device() == "cu
 ARGUMENTS |= {"vllm-vision": "--logprobs-mode processed_logprobs --trust-request-mm-kwargs", "sglang-vision": ""}
 FP32 = '--hf-overrides {"head_dtype":"float32","moe_router_dtype":"float32"}'
 ARGUMENTS |= {f"vllm-{name}-fp32-family": FP32 for name in ("deepseek_v3", "vision")}
+ARGUMENTS |= {f"{name}-quantized": "" for name in ("vllm-mixed", "vllm-nvfp4", "sglang-fp8")}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
@@ -104,7 +105,7 @@ NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py"
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py"]
-NEED_ENGINES += ["test_fleet_events.py"]
+NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
 
 
@@ -174,6 +175,9 @@ def output(answer):
 def write_checkpoints(folder, setup):
     """`first`, `middle` and `final` are small steps apart; `other` is unrelated."""
     models = pytest.importorskip("real_engines.models")
+    if setup.endswith("quantized"):
+        write_versions = pytest.importorskip("real_engines.quantized_model").write_versions
+        return SimpleNamespace(**write_versions(folder, setup.split("-")[1]))
     if "mtp" in setup:
         paths = {"final": pytest.importorskip("real_engines.mtp_model").write_mtp_model(folder / "final")}
     elif "vision" in setup:
@@ -232,6 +236,8 @@ def real_engine(tmp_path_factory):
                     environment["CPU_VISION"] = "1"
                 if setup.endswith("full-gpu"):
                     environment["FULL_GPU"] = "1"
+                if setup.endswith("quantized"):
+                    environment["EMULATED_KERNELS"] = "1"
                 if setup.endswith("watchdog"):
                     environment["SLOW_RELOAD"] = str(folder / "slow-reload")
                 if "mtp" in setup:

@@ -30,8 +30,12 @@ def expectations(case):
         return expected | {"reloaded": [pytest.approx(0.93, abs=0.01)] * 2}, "quantizes these weights while it loads"
     if case.format == "fp8_tensor":
         return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
-    if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
-        return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
+    if (case.format, case.experts) == ("nvfp4", "MARLIN"):  # vLLM rescales the block scales by the largest of them
+        return expected | {"reloaded": [pytest.approx(0.79, abs=0.01)] * 2}, "The kernel transforms these values"
+    if case.engine == "sglang" and "nvfp4" in case.format:  # gate and up load their input scales over each other
+        return expected | {"reloaded": [0, 0], "unchecked": 16}, "keep them the same"
+    if case.format == "int4":  # the dense layers' `weight_shape`
+        return expected | {"reloaded": [0, 0], "unchecked": 8, "scales_changed": True}, None
     if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`
         moved = [f"model.layers.{layer}.self_attn.w_scale" for layer in (0, 1)]
         return expected | {"reloaded": [pytest.approx(0.12, abs=0.01)] * 2, "unchecked": 4, "moved": moved}, "kv_b_proj"
@@ -40,6 +44,7 @@ def expectations(case):
     return expected | {"reloaded": [0, 0], "unchecked": 0, "scales_changed": "bf16" not in case.format}, None
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.skipif(device() != "cpu", reason="on a GPU, the other tests run its layouts with a forward pass")
 async def test_deltas_equal_fresh_loads(setup, head, tmp_path):
     engine = setup.split("-")[0]
@@ -50,7 +55,7 @@ async def test_deltas_equal_fresh_loads(setup, head, tmp_path):
         head.config.stream[stream] = Stream(bands=1)  # relative deltas need one band
         for version, name in enumerate("123", 1):
             await head.publish(stream, folder / name)
-            await head.node.service.lease(stream, version, 1200)
+            await head.node.service.lease(stream, version, 3600)
     plan = {
         "engine": engine,
         "socket": str(head.config.local.socket),

@@ -73,7 +73,7 @@ class Formula:
 
 
 class Recorder(TorchDispatchMode):
-    """Records the operations that depend on some tensors. Raises ValueError if one involves a large tensor."""
+    """Records the operations that depend on some tensors. Raises ValueError for one that the host cannot repeat."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -95,6 +95,8 @@ class Recorder(TorchDispatchMode):
         operands = {storage_id(each) for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)}
         if operands.isdisjoint(self._buffers) or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
+        if func.namespace != "aten":
+            raise ValueError(f"the post-processing passes per-tensor scales to {func}, which may need the device")
         arguments = tree_map(self._recorded, (args, kwargs))
         results = tree_leaves(result := func(*args, **kwargs))
         is_view = all(isinstance(each, torch.Tensor) and storage_id(each) in operands for each in results)

@@ -95,7 +95,7 @@ def install(engine: str) -> Path:
 def flashinfer_sources() -> list[Path]:
     """Return the files of FlashInfer that hold its row shuffles, which are plain torch. The rest needs a GPU."""
     folder = wheel_sources("flashinfer-python", FLASHINFER)
-    return [folder / "flashinfer/utils.py", folder / "flashinfer/fused_moe/core.py"]
+    return [folder / f"flashinfer/{name}.py" for name in ("utils", "quantization/fp4_quantization", "fused_moe/core")]
 
 
 def wheel_sources(package: str, release: str) -> Path:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 class Case(NamedTuple):
     engine: str
     format: str
-    """One of `checkpoints.FORMATS`."""
+    """A format that `checkpoints.write_versions` knows."""
     experts: str
     """The MoE backend, as the engine's source names it."""
     gpu: str = "h100"
@@ -14,6 +14,8 @@ class Case(NamedTuple):
     family: str = "qwen3_moe"
     dispatcher: str = ""
     """The all-to-all backend. It dispatches tokens before each command, and between the passes of a probe."""
+    linear: str = ""
+    """The kernel of dense layers in MXFP8 or 4 bits, as the engine's source names it."""
 
     @property
     def name(self):
@@ -41,9 +43,23 @@ CASES = [
     Case("vllm", "fp8_rounded", "DEEPGEMM", dispatcher="deepep_ht"),
     *(Case("vllm", "fp8_rounded", "BATCHED_TRITON", dispatcher=each) for each in ("deepep_ll", "nixl_ep")),
     Case("vllm", "fp8_online", "TRITON", "no_deepgemm"),
-    *(Case("vllm", "nvfp4", each, "b200") for each in ("VLLM_CUTLASS", "FLASHINFER_CUTLASS", "FLASHINFER_TRTLLM")),
-    Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200"),
-    Case("vllm", "int4", "TRITON"),
+    Case("vllm", "mxfp8_modelopt", "FLASHINFER_TRTLLM", "b200", linear="FlashInferCutedslMxfp8"),
+    Case("vllm", "mxfp8_modelopt", "DEEPGEMM", "b200", linear="FlashInferCutlassMxfp8"),
+    Case("vllm", "mxfp8_modelopt", "MARLIN", linear="MarlinMxfp8"),
+    Case("vllm", "nvfp4", "VLLM_CUTLASS", "b200", linear="CutlassNvFp4"),
+    Case("vllm", "nvfp4", "FLASHINFER_CUTLASS", "b200", linear="FlashInferTrtllmNvFp4"),
+    *(
+        Case("vllm", each, "FLASHINFER_TRTLLM", "b200", linear="FlashInferCuteDslNvFp4")
+        for each in ("nvfp4", "nvfp4_recomputed")
+    ),
+    Case("vllm", "nvfp4", "MARLIN", linear="MarlinNvFp4"),
+    Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200", linear="FlashInferMxFp4"),
+    Case("vllm", "mxfp4", "MARLIN", linear="MarlinMxFp4"),
+    Case("vllm", "mxfp4_stacked", "FLASHINFER_TRTLLM_MXFP4_BF16", "b200", "gpt_oss"),
+    Case("vllm", "mxfp4_stacked", "MARLIN", family="gpt_oss"),
+    Case("vllm", "int4", "TRITON", linear="TritonW4A16"),
+    Case("vllm", "int4", "MARLIN", linear="Marlin"),
+    Case("vllm", "int4", "FLASHINFER_TRTLLM", "b200", linear="Marlin"),
     *(Case("sglang", "bf16", each) for each in ("triton", "triton_interleaved", "flashinfer_cutlass", "deep_gemm")),
     Case("sglang", "bf16", "flashinfer_trtllm", "b200"),
     Case("sglang", "bf16_odd", "flashinfer_trtllm", "b200"),
@@ -54,5 +70,18 @@ CASES = [
     *(Case("sglang", each, "triton", "mi300") for each in ("fp8", "fp8_tensor")),
     Case("sglang", "fp8", "triton", "mi300", "deepseek_v3"),
     Case("sglang", "fp8_rounded", "deep_gemm", "b200", dispatcher="deepep"),
-    *(Case("sglang", "nvfp4", each, "b200") for each in ("flashinfer_cutlass", "flashinfer_trtllm")),
+    Case("sglang", "mxfp8", "flashinfer_trtllm", "b200", linear="flashinfer_trtllm"),
+    Case("sglang", "mxfp8", "cutlass", "b200", linear="flashinfer_cutlass"),
+    Case("sglang", "mxfp8", "deep_gemm", "b200", linear="deep_gemm"),
+    Case("sglang", "nvfp4", "flashinfer_cutlass", "b200", linear="flashinfer_trtllm"),
+    *(
+        Case("sglang", each, "flashinfer_trtllm", "b200", linear="flashinfer_cutedsl")
+        for each in ("nvfp4", "nvfp4_recomputed")
+    ),
+    Case("sglang", "nvfp4", "marlin", linear="marlin"),
+    Case("sglang", "mxfp4", "marlin", family="llama"),  # its Qwen3-MoE does not load these experts
+    Case("sglang", "mxfp4_stacked", "flashinfer_mxfp4", "b200", "gpt_oss"),
+    Case("sglang", "mxfp4_stacked", "marlin", family="gpt_oss"),
+    *(Case("sglang", "int4", each) for each in ("marlin", "triton")),
+    Case("sglang", "int4", "flashinfer_trtllm", "b200"),
 ]

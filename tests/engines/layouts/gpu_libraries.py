@@ -1,6 +1,6 @@
 """Supply what the engines call in FlashInfer, DeepGEMM and all-to-all libraries. None imports without a GPU.
 
-FlashInfer's row shuffles are plain torch, and run from its own source. Three GPU kernels are replaced by torch code.
+FlashInfer's row shuffles are plain torch, and run from its own source. Four GPU kernels are replaced by torch code.
 """
 
 import ast
@@ -15,14 +15,17 @@ import torch
 
 def install(sources):
     """Register the modules. `sources` are FlashInfer's files. Call this after the engine's own imports."""
-    flashinfer = {"torch": torch, "block_scale_interleave": _tile_scales, "nvfp4_block_scale_interleave": _tile_scales}
+    flashinfer = {"torch": torch}
     for source in sources:
         for node in ast.parse(Path(source).read_text()).body:
             table = isinstance(node, ast.Assign) and "RowMap" in ast.unparse(node.targets[0])
-            if table or (isinstance(node, ast.FunctionDef) and not node.decorator_list):
+            if table or isinstance(node, ast.FunctionDef):
+                node.decorator_list = []  # they log calls, or register operators
                 with contextlib.suppress(NameError):  # other functions' defaults need more of the library
                     exec(f"from __future__ import annotations\n{ast.unparse(node)}", flashinfer)
-    _register(flashinfer, "flashinfer", "flashinfer.utils", "flashinfer.fused_moe", "flashinfer.fused_moe.core")
+    flashinfer |= {"block_scale_interleave": _tile_scales, "nvfp4_block_scale_interleave": _tile_scales}
+    parts = "", ".utils", ".fused_moe", ".fused_moe.core", ".fp4_quantization", ".quantization"
+    _register(flashinfer, *(f"flashinfer{each}" for each in parts), "flashinfer.quantization.fp4_quantization")
     deep_gemm = {
         "align": lambda size, step: -(-size // step) * step,
         "get_tma_aligned_size": lambda size, _: -(-size // 4) * 4,
@@ -77,6 +80,15 @@ def pack_exponents(scales):
     exponents = (scales.view(torch.int32) >> 23).to(torch.uint8)
     words = torch.nn.functional.pad(exponents, (0, -scales.shape[-1] % 4)).contiguous().view(torch.int32)
     return torch.empty(words.mT.shape, dtype=torch.int32).mT.copy_(words)
+
+
+def marlin_repack(b_q_weight, size_k, size_n, num_bits, **_):
+    """Marlin's tiles of 16 inputs and 64 outputs, in the order in which a warp's threads read them."""
+    shifts = torch.arange(0, 32, num_bits, dtype=torch.int32)
+    values = b_q_weight[:, None] >> shifts[:, None] & 2**num_bits - 1
+    tiles = values.reshape(size_k // 16, 2, 4, 2, size_n // 64, 4, 2, 8)
+    ordered = tiles.permute(0, 4, 7, 2, 5, *((3, 6, 1) if num_bits == 4 else (6, 3, 1)))
+    return (ordered.reshape(size_k // 16, -1, len(shifts)) << shifts).sum(-1, dtype=torch.int32)
 
 
 def to_fnuz(values, scale):

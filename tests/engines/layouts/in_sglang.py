@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,7 +13,7 @@ from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.distributed import bootstrap
 from sglang.srt.layers.moe.token_dispatcher.deepep import DeepEPDispatcher
 from sglang.srt.layers.moe.utils import DeepEPMode, MoeRunnerBackend
-from sglang.srt.layers.quantization import fp8_utils
+from sglang.srt.layers.quantization import fp4_utils, fp8_utils
 from sglang.srt.layers.rotary_embedding.factory import get_rope
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_loader import get_model
@@ -24,9 +25,14 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from patchswarm.daemon.engines import sglang_plugin
 from patchswarm.daemon.engines.sglang.worker import SglangWorker
 
-from .gpu_libraries import AllToAll, routed_tokens, to_fnuz
+from .gpu_libraries import AllToAll, marlin_repack, routed_tokens, to_fnuz
 
 LAYERS = "sglang.srt.layers"
+SCHEMES = "compressed_tensors.schemes.compressed_tensors"
+SHUFFLES = (
+    "block_scale_interleave", "nvfp4_block_scale_interleave", "convert_to_block_layout", "shuffle_matrix_sf_a",
+    "reorder_rows_for_gated_act_gemm", "get_w2_permute_indices_with_cache", "_maybe_get_cached_w3_w1_permute_indices",
+)  # fmt: skip
 
 
 def prepare(folder, ranks=1):
@@ -94,10 +100,8 @@ def layout(case):
         patches[f"{deepep}.use_deepep"] = True
         patches[f"{deepep}.DeepEPBuffer.get_deepep_buffer"] = lambda *_, **__: AllToAll()
         patches[f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher"] = _dispatcher
-    if case.format == "nvfp4":
-        patches[f"{LAYERS}.quantization.modelopt_quant.get_platform"] = lambda: mock.Mock(is_blackwell=True)
-        patches["torch.Tensor.cuda"] = lambda tensor: tensor
-    for method in ("unquant", "fp8", "modelopt_quant"):
+    experts = f"{SCHEMES}_wNa16_moe", f"{SCHEMES}_w4a16_mxfp4_moe"
+    for method in ("unquant", "fp8", "modelopt_quant", "mxfp4", *experts):
         patches[f"{LAYERS}.quantization.{method}.MoeRunner"] = _runner
     backend, interleaved, _ = case.experts.partition("_interleaved")
     if interleaved:
@@ -105,9 +109,40 @@ def layout(case):
     with contextlib.ExitStack() as stack:
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
+        for target, replacement in ({} if case.format.startswith(("bf16", "fp8")) else _row_groups(case)).items():
+            stack.enter_context(mock.patch(target, replacement, create=True))  # SGLang imports some only on a GPU
         stack.enter_context(mock.patch.dict(os.environ, SGLANG_OPT_FUSE_SWIGLU_INTERLEAVED=str(bool(interleaved))))
         get_flags().moe.runner_backend = MoeRunnerBackend(backend)
         yield
+
+
+def _row_groups(case):
+    is_b200 = case.gpu == "b200"
+    platform = mock.Mock(is_blackwell=is_b200, is_sm100=is_b200, is_sm90=not is_b200, is_sm120=False)
+    patches = {"compressed_tensors.compressed_tensors._is_cpu": False}
+    for module in ("fp8", "modelopt_quant", "mxfp4", "compressed_tensors.compressed_tensors"):
+        patches[f"{module}.get_platform"] = lambda: platform
+    for module in ("modelopt_quant", "mxfp4", f"{SCHEMES}_w4a4_mxint4_moe"):
+        patches |= {f"{module}.{name}": getattr(sys.modules["flashinfer"], name) for name in SHUFFLES}
+    for module in ("marlin_utils_fp4", f"{SCHEMES}_wNa16"):
+        patches[f"{module}.gptq_marlin_repack"] = marlin_repack
+    patches[f"{SCHEMES}_wNa16.WNA16_SUPPORTED_TYPES_MAP"] = {4: SimpleNamespace(size_bits=4)}
+    if case.format == "mxfp8":
+        backend = fp8_utils.Mxfp8DenseGemmBackend[case.linear.upper()]
+        patches["fp8.resolve_mxfp8_dense_gemm_backend"] = lambda: backend
+        patches |= {"fp8._is_cuda": True, "fp8.can_auto_enable_marlin_fp8": lambda: False}
+    elif case.linear:
+        patches["fp4_utils.FP4_GEMM_RUNNER_BACKEND"] = fp4_utils.Fp4GemmRunnerBackend(case.linear)
+    return {f"{LAYERS}.quantization.{name}": each for name, each in patches.items()} | {
+        f"{LAYERS}.deep_gemm_wrapper.configurer.DEEPGEMM_SCALE_UE8M0": is_b200,
+        "sglang.srt.hardware_backend.gpu.quantization.gptq_kernels.gptq_marlin_repack": (
+            lambda weight, _, *sizes: marlin_repack(weight, *sizes)
+        ),
+        f"{LAYERS}.moe.moe_runner.flashinfer_trtllm.reserve_trtllm_mxfp4_moe_workspace": _nothing,
+        "torch.Tensor.cuda": lambda tensor: tensor,
+        "torch.cuda.get_device_capability": lambda *_: (10 if is_b200 else 9, 0),
+        "torch.cuda.get_device_properties": lambda *_: SimpleNamespace(multi_processor_count=4),
+    }
 
 
 def _dispatcher(config, *_, **__):

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import pkgutil
 import sys
 from types import SimpleNamespace
 from unittest import mock
@@ -14,13 +15,15 @@ from vllm.distributed import init_distributed_environment, initialize_model_para
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.kernels import linear
 from vllm.model_executor.layers.fused_moe.config import FUSED_MOE_UNQUANTIZED_CONFIG
+from vllm.model_executor.layers.fused_moe.oracle import mxfp8
+from vllm.model_executor.layers.quantization.utils import quant_utils
 from vllm.model_executor.model_loader import DefaultModelLoader, get_model
 from vllm.model_executor.model_loader.reload.inplace import reload_weights
 from vllm.platforms.cpu import CpuPlatform
 
 from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
-from .gpu_libraries import AllToAll, pack_exponents, routed_tokens, to_fnuz
+from .gpu_libraries import AllToAll, marlin_repack, pack_exponents, routed_tokens, to_fnuz
 
 LAYERS = "vllm.model_executor.layers"
 COMPRESSED = "quantization.compressed_tensors.compressed_tensors_moe.compressed_tensors_moe"
@@ -28,6 +31,7 @@ SPARSE = "vllm.models.deepseek_v32.nvidia.model"
 CHOICES = {
     "bf16": ("unquantized", "UnquantizedMoeBackend", "fused_moe.unquantized_fused_moe_method", "unquantized"),
     "fp8": ("fp8", "Fp8MoeBackend", "quantization.fp8", "fp8"),
+    "mxfp8": ("fp8", "Fp8MoeBackend", "quantization.modelopt", "mxfp8"),
     "nvfp4": ("nvfp4", "NvFp4MoeBackend", "quantization.modelopt", "nvfp4"),
     "mxfp4": ("mxfp4", "Mxfp4MoeBackend", "quantization.mxfp4", "mxfp4"),
     "int4": ("int_wna16", "WNA16MoEBackend", f"{COMPRESSED}_wna16", "wna16"),
@@ -83,16 +87,19 @@ def layout(case):
         "torch.Tensor.cuda": lambda tensor: tensor,
         "torch.accelerator.current_device_index": lambda: "cpu",
     }
-    if case.format == "mxfp4":
-        patches[f"{LAYERS}.fused_moe.experts.cutlass_moe.CutlassExpertsMxfp4._supports_current_device"] = lambda: True
+    if case.format.startswith("mxfp4"):
+        patches[f"{LAYERS}.fused_moe.oracle.mxfp4._validate_mxfp4_experts_config"] = lambda *_: None
     oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
     oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
     chooser = "quantization.online.fp8" if case.format == "fp8_online" else chooser
     backend = getattr(oracle, backends)[case.experts]
-    choice = backend, oracle.backend_to_kernel_cls(backend)[-1]
+    kernels = mxfp8._mxfp8_backend_to_kernel_cls if function == "mxfp8" else oracle.backend_to_kernel_cls
+    choice = backend, kernels(backend)[-1]
     patches[f"{LAYERS}.{chooser}.select_{function}_moe_backend"] = lambda *_, **__: choice
-    if "fp8" in case.format:
+    if case.format.startswith("fp8"):
         patches |= _fp8(case)
+    elif "bf16" not in case.format:
+        patches |= _row_groups(case)
     if case.gpu == "mi300":
         patches["vllm._custom_ops.scaled_fp8_quant"] = to_fnuz
     if case.dispatcher:
@@ -119,6 +126,30 @@ def dispatch(model):
             dispatcher = kernel.prepare_finalize
             prepare = dispatcher.prepare_async if dispatcher.supports_async() else dispatcher.prepare
             prepare(*routed_tokens(), 4, None, False, FUSED_MOE_UNQUANTIZED_CONFIG)
+
+
+def _row_groups(case):
+    def repack_experts(weights, *sizes):
+        return torch.stack([marlin_repack(each, *sizes) for each in weights])
+
+    def transform(sf, **_):
+        return pack_exponents(sf)
+
+    patches = {
+        "vllm._custom_ops.gptq_marlin_repack": marlin_repack,
+        "vllm._custom_ops.gptq_marlin_moe_repack": repack_experts,
+        f"{LAYERS}.quantization.utils.marlin_utils.num_compute_units": lambda *_: 4,
+    }
+    if (case.format, case.experts) == ("int4", "FLASHINFER_TRTLLM"):
+        convert = quant_utils.convert_packed_uint4b8_to_signed_int4_inplace  # plain torch that insists on a GPU
+        patches[f"{convert.__module__}.{convert.__name__}"] = mock.patch("torch.Tensor.is_cuda", new=True)(convert)
+    if case.experts == "DEEPGEMM":
+        patches |= _fp8(case) | {f"{LAYERS}.quantization.utils.fp8_utils.transform_sf_into_required_layout": transform}
+    if case.linear:
+        name = f"{linear.__name__}.{case.linear}LinearKernel"
+        patches |= {f"{name}.{each}": lambda *_: (True, None) for each in ("is_supported", "can_implement")}
+        patches[f"{linear.__name__}._resolve_backend_kernels"] = lambda *_, **__: [pkgutil.resolve_name(name)]
+    return patches
 
 
 def _fp8(case):
@@ -181,5 +212,7 @@ def _config(folder, ranks):
 
 def _keep_quantization(config):
     """vLLM refuses GPU formats on a CPU."""
-    method = getattr(config.hf_config, "quantization_config", {}).get("quant_method", config.quantization)
-    config.quantization = "modelopt_fp4" if method == "modelopt" else method
+    scheme = getattr(config.hf_config, "quantization_config", {})
+    method = scheme.get("quant_algo") or scheme.get("quant_method", config.quantization)
+    names = {"NVFP4": "modelopt_fp4", "MXFP8": "modelopt_mxfp8", "mxfp4": "gpt_oss_mxfp4"}
+    config.quantization = names.get(method, method)
