@@ -46,6 +46,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "llama": _TEXT,
     "gemma3_text": _TEXT | _WINDOWED | {"query_pre_attn_scalar": HEAD},
     "mixtral": _TEXT | {"num_local_experts": 4},
+    "qwen3": _TEXT | {"head_dim": HEAD},
     "qwen3_moe": _TEXT | {"head_dim": HEAD, "num_experts": 4, "num_experts_per_tok": 2},
     "glm4_moe": _TEXT | _ROUTED | {"head_dim": HEAD, "use_qk_norm": True, "attention_bias": True},
     "deepseek_v3": _TEXT | _ROUTED | _LATENT | {"topk_method": "noaux_tc", "scoring_func": "sigmoid"},

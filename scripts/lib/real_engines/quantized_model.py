@@ -36,7 +36,8 @@ _ACTIVATIONS: Final = {
 
 def write_versions(folder: Path, model: str) -> dict[str, Path]:
     """Write `first`, `middle` and `final`. In each step, two matrices of each layer outgrow their scales."""
-    plain, paths = write_family(folder / "plain", "llama", num_hidden_layers=len(LAYERS[model])), {}
+    family = "qwen3" if model == "fp8" else "llama"  # SGLang's Llama drops `weight_scale_inv`
+    plain, paths = write_family(folder / "plain", family, num_hidden_layers=len(LAYERS[model])), {}
     reference = folder / "reference"
     _write_mixed(plain, reference) if model == "mixed" else write_quantized(plain, reference, model)
     for step, name in enumerate(("first", "middle", "final"), 1):
