@@ -65,7 +65,7 @@ def resumed_run(fleet):
     check(fleet, {4: 0, 5: 0, 6: 1}, {0: 3, 1: 4})
 
 
-def test_a_run_from_shards_loses_a_host_and_resumes_with_the_hook(tmp_path):
-    with jobs.run_fleet(tmp_path, PAGE) as fleet:
+def test_a_run_from_shards_loses_a_host_and_resumes_with_the_hook(root):
+    with jobs.run_fleet(root, PAGE) as fleet:  # a short path, for Ray's sockets
         first_run(fleet)
         resumed_run(fleet)
