@@ -1,4 +1,7 @@
-"""SkyRL's whole trainer with the documented recipe, through `route` to real vLLM hosts. Run `scripts/test_skyrl`."""
+"""SkyRL's whole trainer with the documented recipe, through `route` to real vLLM hosts. Run `scripts/test_skyrl`.
+
+The steps change most weights, so that logprobs tell neighbouring versions apart. The hosts therefore reload each one.
+"""
 
 import contextlib
 import functools
@@ -13,6 +16,7 @@ import time
 from collections import defaultdict
 from pathlib import Path
 from statistics import mean
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,8 +59,7 @@ ASYNC = """
 def cluster():
     """Two hosts that serve an earlier run's weights. The model's own sampling defaults must not take effect."""
     flags = shlex.split(re.search(r"patchswarm serve .*? -- (.*)", PAGE)[1])
-    deltas = ["--update", "delta"]  # steps that logprobs can tell apart are so large that the hosts would reload
-    with short_path() as root, run_cluster(root, flags, options=deltas) as cluster:
+    with short_path() as root, run_cluster(root, flags) as cluster:
         for name, seed in (("earlier", 1), ("model", 0)):
             defaults = {"do_sample": True, "top_k": 3, "repetition_penalty": 1.5, "max_new_tokens": 5}
             (write_model(root / name, seed=seed) / "generation_config.json").write_text(json.dumps(defaults))
@@ -181,9 +184,10 @@ def served(cluster, folder):
 
 
 def check_hosts(job):
-    """Both hosts took the last version as a delta, and their files and engines hold SkyRL's final weights."""
+    """Both hosts' files and engines hold SkyRL's final weights."""
     checks, version = Checks(job.cluster), max(job.labels)
-    checks.check_served(len(job.batches), 0.0, version, 1.0, 0, time.monotonic())
+    job.cluster.head.client.wait_fleet(STREAM, version, hosts=2, timeout_s=600)
+    checks.steps.append(SimpleNamespace(version=version, changed_fraction=1))  # `check_logprobs` shows the change
     checks.check_weights(read_tensors(job.weights()[version]))
     assert not checks.failures
 
