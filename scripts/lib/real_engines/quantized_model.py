@@ -35,14 +35,16 @@ _ACTIVATIONS: Final = {
 
 
 def write_versions(folder: Path, model: str) -> dict[str, Path]:
-    """Write `first`, `middle` and `final`. In each step, two matrices of each layer outgrow their scales."""
+    """Write `first`, `middle` and `final`. In each step, some matrices of each layer outgrow their scales."""
     family = "qwen3" if model == "fp8" else "llama"  # SGLang's Llama drops `weight_scale_inv`
     plain, paths = write_family(folder / "plain", family, num_hidden_layers=len(LAYERS[model])), {}
     reference = folder / "reference"
     _write_mixed(plain, reference) if model == "mixed" else write_quantized(plain, reference, model)
+    # A new FP8 scale changes its whole block, and a delta must stay smaller than the version.
+    outgrown = ("o_proj.weight",) if model == "fp8" else ("o_proj.weight", "up_proj.weight")
     for step, name in enumerate(("first", "middle", "final"), 1):
         tensors = read_tensors(write_step(plain, folder / f"step-{name}", seed=step))
-        for key in (key for key in tensors if key.endswith(("up_proj.weight", "o_proj.weight"))):
+        for key in (key for key in tensors if key.endswith(outgrown)):
             tensors[key][0, 0] = 0.3 * 2**step
         plain = write_variant(plain, folder / f"plain-{name}", tensors)
         paths[name] = write_like(plain, folder / name, reference)
