@@ -333,8 +333,10 @@ async def _leader(
     if config.wait_on_update_calls:
         app.middlewares.append(control.converge(right, saved, health_headers))
         tasks.create_task(control.run())
-        verifier = updater.verifier if engine.name == "sglang" and config.stream else None
-        UpdateCalls(gate, followers, updater.limits, control, updater.delay, verifier).add_routes(app.router)
+        calls = UpdateCalls(gate, followers, updater.limits, control, updater.delay)
+        calls.add_routes(app.router)
+        if engine.name == "sglang" and config.stream:
+            calls.add_checker(app.router, updater.verifier, tasks)
     app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, updater)
 

@@ -131,7 +131,7 @@ def _warn_of_stale_base(args: Any) -> None:
     """Delta mode starts from --hf-checkpoint, whichever weights the trainer has loaded."""
     if getattr(args, "finetune", True):  # slime sets it unless --load has a checkpoint
         return
-    with contextlib.suppress(OSError, ValueError):  # a converted model has "release" there
+    with contextlib.suppress(OSError, ValueError, LookupError):  # a converted model has "release" there
         rollout = getattr(args, "ckpt_step", None) or int(Path(args.load, _TRACKER).read_text())
         export = (getattr(args, "save_hf", None) or "").format(rollout_id=rollout)
         if not export or Path(export).resolve() != Path(args.hf_checkpoint).resolve():

@@ -28,7 +28,7 @@ from ..gateway.proxy.weights_checker import WeightsCheckFailedError
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics
-from .fan_out import FanOut, Replies, Target
+from .fan_out import FanOut, NoGatewayError, Replies, Reply, Target
 from .fleet_pause import FleetPause
 
 __all__ = ["PATHS", "FleetApi", "Target"]
@@ -65,6 +65,10 @@ class _Answer(msgspec.Struct):
     stream: str | None = None
     epoch: Counter | None = None
     version: Counter | None = None
+
+
+class _Checked(msgspec.Struct):
+    message: str
 
 
 class FleetApi:
@@ -211,12 +215,22 @@ class FleetApi:
         return (await self.fan_out.command(request)).response()
 
     async def _check_weights(self, request: web.Request) -> web.Response:
-        """One engine with other weights fails the check. Those that cannot tell count neither way."""
-        replies = await self.fan_out.command(request)
+        """One engine with other weights fails the check. To pass, most of those with a snapshot must confirm it."""
+        listed = {name for name, each in self._gateways().items() if each.listed}
+        replies = await self.fan_out.long_command(request)
         if failed := {name: each for name, each in replies.refused.items() if each.status == _CHECK_FAILED}:
             _log.warning("weights check failed", gateways=sorted(failed)[:10], passed=len(replies.accepted))
             return replies.response(failed[min(failed)])
-        return replies.response()
+        if not replies.accepted:  # a gateway of 0.3.0 blocks the route, which says nothing about the others
+            return replies.response(next((each for each in replies.refused.values() if each.status != 403), None))
+        unable = {name for name, each in replies.refused.items() if each.status >= 500} | replies.silent
+        passed, missing = len(replies.accepted), len(unable & listed)
+        if missing >= passed:
+            raise NoGatewayError(f"only {passed} of {passed + missing} gateways could check their weights")
+        body = {"success": True, "message": f"confirmed by {passed} of {passed + missing} gateways"}
+        if detail := next(iter(replies.accepted.values())).decode(_Checked):
+            body["message"] = f"{detail.message}, {body['message']}"
+        return replies.response(Reply(200, "application/json", msgspec.json.encode(body)))
 
     async def _pause_or_resume(self, request: web.Request) -> web.Response:
         replies = await self._pause.command(request, self._floor, pause=request.path in PAUSES)

@@ -33,6 +33,7 @@ _log: Final = structlog.get_logger(__name__)
 
 STRAGGLER_S: Final = 30.0
 """How long the other listed gateways get for a command or an update, once half of them have accepted it."""
+_PATIENCE: Final = 4.0
 UNLISTED_S: Final = 2.0
 """How long a call waits for gateways that get no new requests. They may still run earlier ones."""
 _REPORT_S: Final = 3.0
@@ -192,6 +193,12 @@ class FanOut:
         """Wait for the listed gateways, and briefly for the others."""
         return await self._call(request, headers or {}, lambda _: None, UNLISTED_S)
 
+    async def long_command(self, request: web.Request) -> Replies:
+        """Like `command`, for a pass over the model. The slower gateways get several times what half of them took."""
+        return await self._gather(
+            request, request.raw_path, {}, lambda _: None, unlisted_s=UNLISTED_S, patience=_PATIENCE
+        )
+
     async def update(
         self, request: web.Request, headers: Mapping[str, str], confirmed: Callable[[Replies], Order | None]
     ) -> Replies:
@@ -219,6 +226,7 @@ class FanOut:
         *,
         unlisted_s: float = math.inf,
         limit_s: float = math.inf,
+        patience: float = 0.0,
     ) -> Replies:
         await request.read()
         targets, began_s = dict(self._gateways()), time.monotonic()
@@ -251,7 +259,7 @@ class FanOut:
                 if not awaited:
                     break
                 if len(replies.accepted) >= sum(each.listed for each in awaited.values()) and replies.accepted:
-                    deadline_s = min(deadline_s, now_s + STRAGGLER_S)
+                    deadline_s = min(deadline_s, now_s + STRAGGLER_S + patience * (now_s - began_s))
                 arrived.clear()
                 await _until(arrived, _POLL_S)
             for task in tasks:

@@ -61,8 +61,7 @@ class _Call(msgspec.Struct):
 class UpdateCalls:
     """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model.
 
-    Without `control`, a pause is only acknowledged. `delay` says what keeps the engine from its next version. With a
-    `verifier`, SGLang's weights checker is answered too.
+    Without `control`, a pause is only acknowledged. `delay` says what keeps the engine from its next version.
     """
 
     def __init__(
@@ -72,9 +71,8 @@ class UpdateCalls:
         timeout_s: float | Limits,
         control: GenerationControl | None = None,
         delay: Callable[[], str] = lambda: "",
-        verifier: Verifier | None = None,
     ) -> None:
-        self._checker = verifier and WeightsChecker(verifier, followers[""].target.stream, self._latest)
+        self._checker: WeightsChecker | None = None
         self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
@@ -89,8 +87,11 @@ class UpdateCalls:
             router.add_post(path, self._update)
         router.add_get("/flush_cache", self._acknowledge)
         router.add_get("/get_weight_version", self._trainer_version)
-        if self._checker:
-            router.add_post(CHECKER, self._checker.handle)
+
+    def add_checker(self, router: web.UrlDispatcher, verifier: Verifier, tasks: asyncio.TaskGroup) -> None:
+        """Answer SGLang's weights checker too."""
+        self._checker = WeightsChecker(verifier, self._followers[""].target.stream, self._latest, tasks)
+        router.add_post(CHECKER, self._checker.handle)
 
     async def _acknowledge(self, _request: web.Request) -> web.Response:
         message = "nothing to do: the gateway pauses the engine and separates its caches at each update"

@@ -7,6 +7,7 @@ of each tensor, and no weights change: a verification pass shows instead that th
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
@@ -52,16 +53,23 @@ class _Call(msgspec.Struct):
 class _Snapshot:
     version: int
     checksums: dict[str, list[str]]
+    is_answered: bool = False
     is_reset: bool = False
     """The trainer takes the tensors for noise, and no update call has come since."""
 
 
 class WeightsChecker:
-    """Holds the last snapshot. `latest` waits until the engine serves the stream's latest version."""
+    """Holds the last snapshot. `latest` waits until the engine serves the stream's latest version.
 
-    def __init__(self, verifier: Verifier, stream: str, latest: Callable[[], Awaitable[Applied]]) -> None:
-        self._verifier, self._stream, self._latest = verifier, stream, latest
+    A pass over the model runs in `tasks`, so it ends even if its caller gives up, and a repeated call joins it.
+    """
+
+    def __init__(
+        self, verifier: Verifier, stream: str, latest: Callable[[], Awaitable[Applied]], tasks: asyncio.TaskGroup
+    ) -> None:
+        self._verifier, self._stream, self._latest, self._tasks = verifier, stream, latest, tasks
         self._snapshot: _Snapshot | None = None
+        self._pass: tuple[_Call, asyncio.Task[str | Exception]] | None = None
 
     def updated(self) -> None:
         """Note that an update call has been answered."""
@@ -72,22 +80,44 @@ class WeightsChecker:
         """Answer one call. Raises GatewayError."""
         call = await read_call(request, _Call)
         if call.action == "snapshot":
-            self._snapshot = None
-            await self._latest()
-            version, ranks = await self._verifier.checksums(self._stream)
-            self._snapshot = _Snapshot(version, _by_name(ranks))
-            message = f"took the checksums of version {version}"
+            message = await self._in_pass(call, self._take_snapshot)
+            self._taken().is_answered = True
         elif call.action == "reset_tensors":
             self._taken().is_reset = True
             message = "no tensor was changed: the comparison verifies them against the version instead"
         elif call.action == "compare":
-            message = await self._compare(call, self._taken())
+            message = await self._in_pass(call, lambda: self._compare(call, self._taken()))
         else:
             raise RouteBlockedError(
                 f"{request.path} allows snapshot, reset_tensors and compare, but not {call.action[:40]!r}",
                 remedy="get a gateway's checksums from POST /patchswarm/verify?checksums=true",
             )
         return web.json_response({"success": True, "message": message})
+
+    async def _in_pass(self, call: _Call, work: Callable[[], Awaitable[str]]) -> str:
+        async def run() -> str | Exception:
+            try:
+                return await work()
+            except Exception as error:  # it is the caller's, and must not end the gateway
+                return error
+
+        while self._pass and not self._pass[1].done() and self._pass[0] != call:
+            await asyncio.wait([self._pass[1]])
+        if self._pass is None or self._pass[1].done():
+            self._pass = call, self._tasks.create_task(run())
+        if isinstance(outcome := await asyncio.shield(self._pass[1]), Exception):
+            raise outcome
+        return outcome
+
+    async def _take_snapshot(self) -> str:
+        earlier, self._snapshot = self._snapshot, None
+        applied = await self._latest()
+        if earlier and not earlier.is_answered and earlier.version == applied.version:
+            self._snapshot = earlier  # miles gives up after 120 s, and asks again
+        else:
+            version, ranks = await self._verifier.checksums(self._stream)
+            self._snapshot = _Snapshot(version, _by_name(ranks))
+        return f"took the checksums of version {self._snapshot.version}"
 
     def _taken(self) -> _Snapshot:
         if self._snapshot is None:

@@ -27,6 +27,8 @@ class SglangWithPlugin(ContractSglang):
     def __init__(self):
         super().__init__()
         self.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+        self.is_broken, self.is_asked_for_checksums, self.may_answer = False, asyncio.Event(), asyncio.Event()
+        self.may_answer.set()
 
     def routes(self, app):
         super().routes(app)
@@ -39,6 +41,11 @@ class SglangWithPlugin(ContractSglang):
 
     async def weights_checker(self, request):
         (command,) = (await self._body(request))["names"]  # SGLang's own actions have none
+        if self.is_broken:
+            return web.json_response({"success": False, "message": "out of memory"}, status=400)
+        if "checksum" in command.lower():
+            self.is_asked_for_checksums.set()
+            await self.may_answer.wait()
         replies = [worker.handle(command) for worker in self.workers]
         return web.json_response({"success": True, "message": msgspec.json.encode(replies).decode()})
 
@@ -117,6 +124,28 @@ async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     status, message = problem(answer)
     assert (status, answer.headers["X-Patchswarm-Gateways"]) == (422, "1/2")
     assert "'experts' in the engine differed from version 1" in message
+
+
+async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet):
+    await fleet.begin()
+    await fleet.publish(weights(1))
+    for each in fleet.hosts:
+        await each.gateway.until(lambda status: len(status.moves) == 2)
+    fleet.hosts[1].engine.is_broken = True
+    assert problem(await fleet.check("compare"))[0] == 503
+
+
+async def test_a_snapshot_outlives_a_caller_that_gives_up_and_serves_its_next_call(fleet):
+    engine, gateway = fleet.hosts[0].engine, fleet.hosts[0].gateway
+    engine.may_answer.clear()
+    asking = asyncio.create_task(gateway.ask("/weights_checker", {"action": "snapshot"}))
+    await engine.is_asked_for_checksums.wait()
+    asking.cancel()
+    await asyncio.wait([asking])
+    engine.is_asked_for_checksums.clear()
+    engine.may_answer.set()
+    assert (await gateway.ask("/weights_checker", {"action": "snapshot"})).status == 200
+    assert not engine.is_asked_for_checksums.is_set()
 
 
 async def test_nothing_passes_without_a_snapshot_an_update_or_a_tensor(fleet):
