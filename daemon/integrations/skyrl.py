@@ -239,7 +239,7 @@ class FleetClient:
         body = {"seed": secrets.randbits(63), **given, "model": self.model_name}
         session = str(body.pop("session_id", None) or "")
         async with self._slots, self._completer.endpoint.connect() as connection:
-            body["weight_version"] = {"min_version": self.weight_version}
+            body.setdefault("weight_version", {"min_version": self.weight_version})
             return await self._checked(await connection.generate(path, lambda: body, dict[str, Any], session))
 
     async def _checked(self, answer: Answer[T]) -> T:

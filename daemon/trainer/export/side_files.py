@@ -123,7 +123,7 @@ def matching_config(given: bytes, own: bytes) -> bytes:
             config.pop("quantization_config", None)
         elif "quantization_config" not in config:
             config["quantization_config"] = live["quantization_config"]
-        for theirs, ours in ((config, live), (config.get("text_config") or {}, live.get("text_config") or {})):
+        for theirs, ours in ((config, live), (config.get("text_config") or {}, live.get("text_config") or live)):
             theirs.update(
                 {key: ours[key] for key in ("vocab_size", "tie_word_embeddings") if key in theirs and key in ours}
             )

@@ -129,7 +129,7 @@ class Reference:
         tables = (config, self._config), (config.get("text_config") or {}, self._config.get("text_config") or {})
         differing = {
             key: f"{key} is {ours[key]} instead of {theirs[key]}"
-            for ours, theirs in tables
+            for ours, theirs in (map(_with_rope, pair) for pair in tables)
             for key in sorted(ours.keys() & theirs.keys())
             if not key.endswith("_config") and not _INCIDENTAL.search(key) and _differs(ours[key], theirs[key])
         }
@@ -235,6 +235,17 @@ class Reference:
         if name not in self._carried:  # it stays in memory, so that the reference may be deleted
             self._carried.update(read({name: self._stored[name]}))
         yield name, self._carried[name]
+
+
+def _with_rope(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings whose position encoding is spelled as in transformers 5."""
+    keys = "rope_theta", "rope_scaling", "rope_parameters"
+    if not any(table.get(key) for key in keys):
+        return dict(table)
+    rope = {"rope_theta": table.get("rope_theta"), **(table.get("rope_scaling") or table.get("rope_parameters") or {})}
+    kind = rope.pop("type", "default")
+    rope["rope_type"] = rope.get("rope_type", kind).replace("mrope", "default")
+    return {key: each for key, each in table.items() if key not in keys} | {"rope_parameters": rope}
 
 
 def _differs(ours: Any, theirs: Any) -> bool:

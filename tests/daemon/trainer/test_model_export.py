@@ -10,6 +10,7 @@ from support.trainer_head import tensors_of
 
 from patchswarm import Publisher, share
 from patchswarm.daemon.trainer.export.model_export import ModelExporter
+from patchswarm.daemon.trainer.export.side_files import matching_config
 
 
 @pytest.fixture
@@ -161,3 +162,9 @@ def test_a_given_config_is_corrected_where_it_contradicts_the_weights(head, stag
     (base / "config.json").write_text(json.dumps(given | {"quantization_config": {"quant_method": "fp8"}}))
     Publisher(STREAM, client=head.client, staging=staging, side_files=base).publish_model(model)
     assert document(head.path() / "config.json") == given | {"vocab_size": 70}
+
+
+def test_a_language_model_that_is_trained_alone_unties_the_head_in_the_text_config_too():
+    base = {"tie_word_embeddings": True, "text_config": {"tie_word_embeddings": True}}
+    config = json.loads(matching_config(json.dumps(base).encode(), b'{"tie_word_embeddings": false}'))
+    assert config == {"tie_word_embeddings": False, "text_config": {"tie_word_embeddings": False}}

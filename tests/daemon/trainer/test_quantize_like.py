@@ -299,7 +299,14 @@ def test_a_trainer_s_template_wins_and_its_other_settings_are_compared(publisher
     assert not (head.path() / "chat_template.jinja").exists()
     assert json.loads((head.path() / "tokenizer_config.json").read_text()) == {"chat_template": "new"}
 
-    model.config.rope_parameters["rope_theta"] = 1e6
+    config = json.loads((reference / "config.json").read_text())
+    older = {"rope_theta": config.pop("rope_parameters")["rope_theta"], "rope_scaling": None}
+    (reference := shutil.copytree(reference, tmp_path / "older")).joinpath("config.json").write_text(
+        json.dumps(config | older)
+    )
+    publisher.publish_model(model, quantize_like=reference)
+    assert publisher.last.warnings == []
+    model.config.rope_parameters["rope_type"] = "yarn"
     publisher.publish_model(model, quantize_like=reference)
     assert "in the trainer's, rope_parameters is" in publisher.last.warnings[0]
     with pytest.raises(BadTensorError, match="num_hidden_layers is 2 instead of 1"):
