@@ -162,9 +162,6 @@ class Generator:
         budget = policy.response_length + min(0, policy.prompt_length - len(prompt_ids))
         limit = next((each for each in limits if each is not None), budget)
         logprobs = bool(sampling.pop("logprobs", False))
-        if policy.placeholders:
-            biases = {**(sampling.get("logit_bias") or {}), **dict.fromkeys(policy.placeholders, _BANNED)}
-            sampling["logit_bias"] = {str(token): bias for token, bias in biases.items()}
         # vLLM hosts start from the same seed, and would repeat each other's samples.
         seed = secrets.randbits(63)
         return Request(prompt_ids, sampling, max(1, min(limit, room)), seed, logprobs, policy.routing)
@@ -185,7 +182,9 @@ class Generator:
                 f"a prompt has places for {places} images, and comes with {len(given)}",
                 remedy="pass the images of all turns, and do not truncate the prompt",
             )
-        return replace(request, images=images)
+        biases = {**(request.sampling.get("logit_bias") or {}), **dict.fromkeys(self._policy.placeholders, _BANNED)}
+        sampling = {**request.sampling, "logit_bias": {str(token): bias for token, bias in biases.items()}}
+        return replace(request, images=images, sampling=sampling)
 
     async def _step_of(self, version: int) -> int:
         if version not in self._steps:
