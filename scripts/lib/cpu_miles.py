@@ -1,6 +1,6 @@
 """Run a trainer script of miles on a CPU. This adds to `cpu_slime` what only miles needs.
 
-python -m cpu_miles CHECKOUT/train.py --spec cpu_miles dense ARGUMENTS...
+python -m cpu_miles TRAINER_SCRIPT --spec cpu_miles dense ARGUMENTS...
 """
 
 # mypy: disable-error-code="import-not-found"

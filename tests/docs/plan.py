@@ -31,6 +31,7 @@ TALES = ("docs/gateway.md", "docs/operations.md")
 EXAMPLES = {
     "docs/frameworks/openrlhf.md",
     "docs/frameworks/prime-rl.md",
+    "docs/frameworks/skyrl.md",
     "docs/frameworks/trl.md",
     "docs/http-api.md",
     "docs/patch-size.md",
@@ -103,12 +104,23 @@ SHELL = {
     "docs/frameworks/slime.md": {
         "patchswarm publish": _TRAINER_CALLS,
         "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
-        "export PATCHSWARM_STREAM=policy\npython3 train.py": Read(
-            "needs slime", ("tests/daemon/integrations/test_slime.py",)
-        ),
-        "export PATCHSWARM_STREAM=policy\npython3 train_async.py": _TRAINER_CALLS,
+        "export PATCHSWARM_STREAM=policy": Read("needs slime", ("tests/daemon/integrations/test_slime_trainer.py",)),
         "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
     },
+    "docs/frameworks/miles.md": dict.fromkeys(
+        (
+            "patchswarm publish",
+            "patchswarm serve",
+            *(f"export PATCHSWARM_STREAM=policy\npython3 train_async.py --{each}" for each in ("hf", "rollout")),
+        ),
+        Read("needs miles and SGLang", ("tests/daemon/integrations/test_miles_trainer.py",)),
+    ),
+    "docs/frameworks/skyrl.md": {
+        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
+        "patchswarm serve": Read("needs the engine", ("tests/daemon/integrations/test_skyrl_fleet.py",)),
+        "python3 train.py": Read("needs SkyRL", ("tests/daemon/integrations/test_skyrl_fleet.py",)),
+    },
+    "docs/frameworks/trl.md": {"patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",))},
     "docs/frameworks/verl.md": {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),

@@ -19,6 +19,11 @@ STUBS = {
     "openrlhf/cli/train_ppo_ray.py": "",
     "openrlhf/trainer/ray.py": "",
     "openrlhf/utils/__init__.py": "get_strategy = None\n",
+    "ray.py": "from unittest.mock import Mock\nremote, get = Mock(), Mock()\n",
+    "skyrl/train/config.py": "from unittest.mock import Mock\nSkyRLTrainConfig = Mock()\n",
+    "skyrl/train/entrypoints/main_base.py": "BasePPOExp = object\n",
+    "skyrl/train/fully_async_trainer.py": "FullyAsyncRayPPOTrainer = None\n",
+    "skyrl/train/utils.py": "initialize_ray = validate_cfg = id\n",
 }
 """What the examples touch of frameworks that are not installed here."""
 

@@ -20,7 +20,7 @@ FILES = [
 SOURCES = [path for path in FILES if path.suffix == ".py" and path.parts[0] != "tests"]
 
 FOREIGN = (
-    *("data.", "docs/en/", "miles/", "net.ipv4.", "openrlhf/", "sglang/", "train.py", "trainer.v1."),
+    *("data.", "docs/en/", "miles/", "net.ipv4.", "openrlhf/", "sglang/", "train.py", "train_async.py", "trainer.v1."),
     *("vllm/entrypoints/", "vllm.general_plugins", "cluster.local"),
 )
 """The beginnings of names that look like ours, but belong to another project or to the reader."""

@@ -18,7 +18,7 @@ from rank_pool import RankPool
 from safetensors.torch import load_file, save_file
 from support import megatron_jobs as jobs
 
-from patchswarm.daemon.trainer.export.fp8 import quantize
+from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -158,3 +158,5 @@ def test_the_frameworks_own_updater_and_conversion_publish_from_shards(cluster, 
         ]
         assert metrics["perf/update_weights_wire_bytes"] == result.patch_bytes
     assert not any((bases / f"{name}-deltas").iterdir())
+    for _ in range(2 * (name == "miles")):
+        assert step(cluster, ranks, jobs.update_as_protocol)[1] == 0
