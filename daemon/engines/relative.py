@@ -76,7 +76,7 @@ class RelativeMap:
                 f"{size_bytes / total_bytes:.0%} of the weights' bytes cannot be read back from the engine, "
                 f"such as {max(sorted(names), key=sizes.__getitem__)!r}"
             )
-        # NVFP4's global scales are reloaded with all experts, but rarely change. Only such a change needs the files.
+        # A reload takes whole modules. If those are too large to keep, a change of a repacked tensor needs the files.
         modules = names and names | weights.to_reload(weights.repacked)
         self.kept_names = names = modules if sum(map(sizes.__getitem__, modules)) <= limit_bytes else names
         self.kept = kept = KeptCopy(checkpoint or {}, names)

@@ -31,7 +31,7 @@ from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.formula import Derivation
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
-from .placement.parameter_patcher import Elements, WeightMap, write_all
+from .placement.parameter_patcher import Elements, WeightMap, branching, write_all
 from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
@@ -89,6 +89,8 @@ class _Staged:
     refresh: Callable[[], None]
     relative: RelativeMap | str
     """The worker's `_relative` after the commit."""
+    branches: bool
+    """Whether a module is reloaded because its formula does not cover its new scales. A calibration must follow."""
     movement: Movement | None = None
     """Only a relative delta has this and the proof below."""
     mismatched: tuple[str, ...] = ()
@@ -457,11 +459,14 @@ class Worker(ABC):
         staged = self._complete(weights, check, stepping.delta, stepping.writes, path, self._relative)
         if mismatched:
             return replace(staged, mismatched=mismatched)
-        needs_files = _scales_problem(stepping.unproven) or ("" if path else self._reload_problem(staged.reloaded))
+        needs_files = _scales_problem(stepping.unproven) or ("" if path else self._reload_problem(staged))
         return replace(staged, movement=stepping.movement(), buckets=buckets, needs_files=needs_files)
 
-    def _reload_problem(self, reloaded: set[str]) -> str:
-        """Return why these tensors cannot be reloaded without files, or ""."""
+    def _reload_problem(self, staged: _Staged) -> str:
+        """Return why a delta's tensors cannot be reloaded without files, or ""."""
+        reloaded = staged.reloaded
+        if staged.branches:
+            return "the engine treats the new global scales in another way, so the workers must calibrate again"
         if reloaded and not self.reloads_parts():
             return f"the engine reloads {min(reloaded)!r} only from a whole checkpoint"
         absent = reloaded - self._prepared().kept_names
@@ -476,12 +481,17 @@ class Worker(ABC):
         path: str,
         relative: RelativeMap | str,
     ) -> _Staged:
-        reloaded, changed = weights.to_reload(delta), frozenset(delta)
+        changed = frozenset(delta)
+        branches = branching(weights.derivations(changed), writes)
+        reloaded = weights.to_reload(delta, branches)
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
-        derivations = weights.derivations(changed | reloaded)
-        return _Staged(writes, sample, derivations, reloaded, changed, uncompared, kinds, self.plan_refresh(), relative)
+        derivations = [each for each in weights.derivations(changed | reloaded) if each not in branches]
+        refresh = self.plan_refresh()
+        return _Staged(
+            writes, sample, derivations, reloaded, changed, uncompared, kinds, refresh, relative, bool(branches)
+        )
 
     def _prepared(self) -> RelativeMap:
         if isinstance(self._relative, str):
@@ -542,6 +552,8 @@ class Worker(ABC):
         staged, path = staging[1].result(), staging[0].path
         if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (command.check and not path):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
+        if staged.branches and not (command.reload and path):
+            raise UpdateRefusedError("this delta's new global scales need a reload from the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
         stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
         self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
@@ -551,7 +563,7 @@ class Worker(ABC):
             self._apply(self._map, staged, path, reload=command.reload)
             if not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
-            if command.reload and path and self._probe_again(self._map):
+            if command.reload and path and (self._probe_again(self._map) or staged.branches):
                 return calibrate(self.open(path), command.manifest, lambda: None)
             self._manifest, self._spent = command.manifest, None if command.reload else staged
             self._relative = staged.relative

@@ -32,7 +32,8 @@ def expectations(case):
         return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
     if (case.format, case.experts) == ("nvfp4", "MARLIN"):  # vLLM rescales the block scales by the largest of them
         return expected | {"reloaded": [pytest.approx(0.79, abs=0.01)] * 2}, "The kernel transforms these values"
-    if case.engine == "sglang" and "nvfp4" in case.format:  # gate and up load their input scales over each other
+    if case.engine == "sglang" and case.format in {"nvfp4", "nvfp4_recomputed"}:
+        # Gate and up load their input scales over each other.
         return expected | {"reloaded": [0, 0], "unchecked": 16}, "keep them the same"
     if case.format == "int4":  # the dense layers' `weight_shape`
         return expected | {"reloaded": [0, 0], "unchecked": 8, "scales_changed": True}, None

@@ -8,7 +8,7 @@ wrote them, where they are patched and verified like any other parameter.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
@@ -21,6 +21,8 @@ from .tracing import Placement, as_integers, storage_id
 MAX_BYTES: Final = 1 << 16
 """The largest tensor in a formula. It has a few numbers for each expert."""
 _HOST: Final = torch.device("cpu")
+_ROUNDING: Final = 1e-5
+"""The relative difference that a device's FP32 arithmetic can explain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,8 @@ class Derivation:
     loaded: dict[str, torch.Tensor]
     """The inputs that the loader fills by plain copies. The others are read from the module."""
     placements: list[Placement]
+    _others: dict[str, torch.Tensor | None] = field(default_factory=dict)
+    """The other inputs as they were last read, or None for those that the module does not keep."""
 
     @cached_property
     def tensors(self) -> frozenset[str]:
@@ -139,20 +143,38 @@ class Derivation:
     def write(self) -> None:
         """Bring the module's tensors up to date with `loaded`, as far as the formula holds. `holds` tells."""
         with torch.inference_mode():
-            for held, value in self._pairs():
+            for held, value in self._pairs(self.loaded):
                 once = tuple(slice(None) if stride else slice(1) for stride in held.stride())  # some are expanded
                 held[once].copy_(value[once])
 
     def holds(self) -> bool:
         """Return whether the module's tensors have exactly the bits that follow from `loaded`."""
-        pairs = self._pairs()
+        pairs = self._pairs(self.loaded)
         return bool(pairs) and all(torch.equal(as_integers(held.cpu()), as_integers(value)) for held, value in pairs)
 
-    def _pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        inputs = {name: self.loaded.get(name, self._held(name, view)) for name, view in self.formula.inputs.items()}
+    def contradicts(self, loaded: Mapping[str, torch.Tensor]) -> bool:
+        """Return whether the module's tensors cannot have come from these scales.
+
+        Another branch, an assumed input and a difference in rounding prove nothing.
+        """
+        pairs = self._pairs(loaded)
+        return all(each is not None for each in self._others.values()) and not all(
+            torch.allclose(held.cpu().double(), value.double(), _ROUNDING, torch.finfo().tiny, equal_nan=True)
+            for held, value in pairs
+        )
+
+    def replay(self, loaded: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
+        """Return the formula's outputs for these scales, or None for another branch. This uses only host memory."""
         with torch.inference_mode():
             ones = torch.ones((), device=_HOST)  # what engines assume for a scale that a checkpoint lacks
-            values = self.formula({name: ones if each is None else each for name, each in inputs.items()}) or {}
+            inputs = {**self._others, **loaded}
+            return self.formula({name: ones if each is None else each for name, each in inputs.items()})
+
+    def _pairs(self, loaded: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        for name in self.formula.inputs.keys() - loaded.keys():
+            other = self._held(name, self.formula.inputs[name])
+            self._others[name] = None if other is None else other.to(_HOST, copy=True)
+        values = self.replay(loaded) or {}
         pairs = [(self._held(name, self.formula.outputs[name]), value) for name, value in values.items()]
         found = [(held, value) for held, value in pairs if held is not None]
         return found if len(found) == len(pairs) else []

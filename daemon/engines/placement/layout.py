@@ -106,6 +106,8 @@ class Layout:
         self._derivations: dict[str, Derivation] = {}
         self._deriving: list[Derivation] = []
         """The derivations whose tensors are direct."""
+        self._contradicting: list[Derivation] = []
+        """Those of them that the last load did not fit."""
         self._on_host: dict[str, torch.Tensor] = {}
         """The inputs of all derivations, by the names that their placements use."""
         self._found = _Findings()
@@ -113,7 +115,7 @@ class Layout:
         """Quantized modules that could not be probed and once differed. A later match may be chance."""
         self._reloaded: tuple[str, ...] = ()
         self._reloads: dict[str, set[str]] = {}
-        """For each repacked tensor, all tensors that must be reloaded with it."""
+        """For each tensor that is repacked or in a derivation, all tensors that must be reloaded with it."""
         self._causes: dict[Cause, set[str]] = {}
         self._warned = {Cause.STARVED, Cause.STALE}  # the probe and the delta check have their own warnings
         # Plain matrices are rarely repacked, so they are probed only if `calibrate` cannot confirm them.
@@ -140,9 +142,11 @@ class Layout:
     def calibrate(self, checkpoint: Checkpoint) -> list[str]:
         """Classify the tensors by comparing the model with the checkpoint that it has just loaded.
 
-        Returns the matrices that were direct before and differ now, which means that the load failed. Quantized
-        modules are exempt, because whether an engine requantizes them can depend on their values.
+        Returns the matrices and per-tensor scales that were direct before and differ now, which means that the load
+        failed. Quantized matrices are exempt, because whether an engine requantizes them can depend on their values.
         """
+        if failed := self._unloaded_scales(checkpoint):
+            return failed
         found = self._compare(checkpoint)
         if failed := [name for name in found.unequal if name in self.direct]:
             return failed
@@ -185,12 +189,14 @@ class Layout:
             self._reloaded = reloaded
             self._classify()
 
-    def to_reload(self, changed: Iterable[str]) -> set[str]:
+    def to_reload(self, changed: Iterable[str], branching: Iterable[Derivation] = ()) -> set[str]:
         """Return the tensors that must be reloaded when these change: all of each module with a changed repacked one.
 
         After `always_reload`, it is not known what depends on what, so all modules with a repacked tensor count.
+        So do the modules of the `branching` derivations, whose formulas do not cover the new values.
         """
         names = self.repacked if self._reloaded else self.repacked.intersection(changed)
+        names = names.union(*(each.tensors for each in branching))
         groups = {id(group): group for group in map(self._reloads.get, names) if group}
         return names.union(*groups.values())
 
@@ -249,6 +255,7 @@ class Layout:
         own, fed = _own(self._modules[module]), self._fed(module)
         return self.trace.unfilled.isdisjoint(fed) and all(
             f"{module}.{name}" in fed
+            or (name == "input_scale" and name not in own)  # a weight-only kernel drops this placeholder
             or (name in own and (not own[name].numel() or tensor_format(own[name]) == tensor_format(first)))
             for name, first in self._as_loaded[module].items()
         )
@@ -319,22 +326,35 @@ class Layout:
             moved += [piece for move in moves for piece in move.after(each)]
         return moved
 
-    def _copy_scales(self, checkpoint: Checkpoint) -> None:
-        """Give the host's copy of the per-tensor scales the values of a checkpoint that the engine has loaded."""
-        for derivation in self._derivations.values():
+    def _scales(self, derivation: Derivation, checkpoint: Checkpoint) -> dict[str, torch.Tensor]:
+        """Return what loading a checkpoint makes of a derivation's `loaded`."""
+        scales = {name: each.clone() for name, each in derivation.loaded.items()}
+        for each in derivation.placements:
+            sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
+            copy = scales[each.parameter.removesuffix(_ON_HOST).rpartition(".")[2]].view(-1)
+            copy[targets] = checkpoint[each.tensor].reshape(-1)[sources].to(copy.dtype)
+        return scales
+
+    def _unloaded_scales(self, checkpoint: Checkpoint) -> list[str]:
+        """Return a direct scale of each module that a load has left with other scales than the checkpoint's.
+
+        If two loads in a row give neither the old scales nor the new ones, the formula is taken to be at fault.
+        """
+        before, self._contradicting = self._contradicting, []
+        for each in self._deriving:
             breathe()
-            for each in derivation.placements:
-                sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
-                with torch.inference_mode():
-                    copy = self._on_host[each.parameter].view(-1)
-                    copy[targets] = checkpoint[each.tensor].reshape(-1)[sources].to(copy.dtype)
+            if each.contradicts(self._scales(each, checkpoint)):
+                self._contradicting.append(each)
+        return [min(each.tensors) for each in self._contradicting if each not in before or each.holds()]
 
     def _compare(self, checkpoint: Checkpoint) -> _Findings:
         """Compare a sample of each placement, and all scales, which show whether the engine requantized."""
         found = _Findings(differing=self._reshaped - self._repackings.keys())
-        self._copy_scales(checkpoint)
         for module, derivation in self._derivations.items():
             breathe()
+            with torch.inference_mode():
+                for name, values in self._scales(derivation, checkpoint).items():
+                    derivation.loaded[name].copy_(values)
             if not derivation.holds():
                 found.underived.add(module)
         samples: dict[Hashable, tuple[Indices, Indices]] = {}
@@ -524,7 +544,7 @@ class Layout:
 
     def _group(self) -> dict[str, set[str]]:
         """Group the tensors by module, because engines post-process whole modules. A shared tensor joins two groups."""
-        if not self.repacked:
+        if not (self.repacked or self._deriving):
             return {}
         sources = self.trace.sources
         modules = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
@@ -541,7 +561,7 @@ class Layout:
             breathe()
             joined = tensors.union(*{id(groups[name]): groups[name] for name in tensors if name in groups}.values())
             groups |= dict.fromkeys(joined, joined)
-        return {name: groups[name] for name in self.repacked}
+        return {name: groups[name] for name in self.repacked.union(*(each.tensors for each in self._deriving))}
 
     def _has_gaps(self, module: str) -> bool:
         prefix, held = module and f"{module}.", _own(self._modules[module])

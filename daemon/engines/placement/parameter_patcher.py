@@ -21,6 +21,7 @@ from ...client.delta import Delta, reader_threads
 from ..checkpoint import Format, formats_of
 from .device_memory import Memory
 from .devices import Devices
+from .formula import Derivation
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import Kind, PlacementTable
@@ -127,6 +128,27 @@ def write_all(writes: Sequence[Elements], *, compare: bool) -> list[str | None]:
     plain = [each for each in writes if each.is_plain]
     lost = in_threads(write, plain, reader_threads(sum(len(each.indices) for each in plain)))
     return lost + [write(each) for each in writes if not each.is_plain]
+
+
+def branching(derivations: Sequence[Derivation], writes: Sequence[Elements]) -> list[Derivation]:
+    """Return the derivations whose formulas will not cover the scales after some writes. Nothing is written."""
+    widths = {scales.itemsize for each in derivations for scales in each.loaded.values()}
+    plain = [each for each in writes if each.is_plain and each.values.itemsize in widths]
+    if not plain:
+        return []
+    addresses = np.concatenate(
+        [each.target.data_ptr() + each.indices.long().numpy() * each.values.itemsize for each in plain]
+    )
+    values, order = np.concatenate([each.values.long().numpy() for each in plain]), addresses.argsort()
+    addresses, values = addresses[order], values[order]
+
+    def written(scales: torch.Tensor) -> torch.Tensor:
+        start, copy = scales.data_ptr(), scales.clone()
+        own = slice(*addresses.searchsorted([start, start + scales.nbytes]))
+        as_integers(copy.view(-1)).numpy()[(addresses[own] - start) // scales.itemsize] = values[own]
+        return copy
+
+    return [each for each in derivations if not each.replay({name: written(own) for name, own in each.loaded.items()})]
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ from .formula import MAX_BYTES, Formula, Recorder
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import Repacker, copy_module, discard, like, process_copy
-from .tensor_search import Key
+from .tensor_search import Key, floats, helpers
 from .tracing import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
 
 _log = logging.getLogger(__name__)
@@ -136,6 +136,8 @@ class _Probe:
         self._shared = storages(module, _HELPER_DEPTH)
         self._template = copy_module(module, self._loaded)
         """Every pass starts from this copy, because requests change the module's scratch state in between."""
+        self._uncopied = helpers(self._template, _HELPER_DEPTH)
+        """A pass that reaches one of these shares it with the running model."""
 
     def close(self) -> None:
         discard(self._template, {})
@@ -313,6 +315,9 @@ class _Probe:
                     spans.append(span)
                     yield key, tensor
             yield Key("", "numbers"), torch.tensor([0, *_numbers(scratch)], dtype=torch.float64, device="cpu")
+            # The integers in helpers include addresses, which differ in each pass.
+            deeper = floats(helpers(scratch, _HELPER_DEPTH, self._uncopied).values())
+            yield Key("", "floats in helpers"), torch.tensor([0, *deeper], dtype=torch.float64, device="cpu")
         finally:
             discard(scratch, loaded)
 

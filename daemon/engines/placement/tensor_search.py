@@ -14,7 +14,7 @@ import logging
 import re
 import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from types import (
     BuiltinMethodType,
     CellType,
@@ -90,6 +90,29 @@ def search(model: torch.nn.Module, depth: int, *, shared: bool = False) -> Itera
         if allowance < 0 or len(seen) > len(modules) + _MAX_OBJECTS:
             _log.warning("patchswarm: the search for tensors ended at %s.%s; the rest is not checked", module, prefix)
             return
+
+
+def helpers(module: torch.nn.Module, depth: int, skipped: Container[int] = ()) -> dict[int, Any]:
+    """Return the containers and helper objects at most `depth` references away from a module, by their IDs."""
+    found: dict[int, Any] = {}
+    values = [*attributes(module).values()]
+    for _ in range(depth):
+        level = {
+            id(each): each
+            for each in values
+            if not (type(each) in _ATOMS or id(each) in found or id(each) in skipped)
+            and not issubclass(type(each), type)
+            and (each is getattr(module, "quant_method", None) or not issubclass(type(each), torch.nn.Module))
+            and _may_hold(each)
+        }
+        found |= level
+        values = [value for each in level.values() for _, value in _members(each)]
+    return found
+
+
+def floats(owners: Iterable[Any]) -> list[float]:
+    """Return the floats that these containers and objects store themselves."""
+    return [value for each in owners for _, value in _members(each) if issubclass(type(value), float)]
 
 
 def attributes(module: Any) -> dict[str, Any]:

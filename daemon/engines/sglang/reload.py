@@ -130,6 +130,10 @@ def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[s
     _forget_conversion(module)
     for name, first in vars(module)[_RECORD].items():
         held = name if hasattr(module, name) else name.removesuffix("_packed")  # Marlin's weights lose this suffix
+        if getattr(module, held, None) is None:  # post-processing has deleted it, and will do so again
+            device = next(iter(serving.values())).device
+            setattr(module, name, like(first, torch.ones_like(first.data, device=device)))
+            continue
         if held != name:
             module.register_parameter(name, torch.nn.Parameter(getattr(module, held).data, requires_grad=False))
         parameter = getattr(module, name)

@@ -3,6 +3,8 @@
 tests/engines/test_layouts.py runs the engines' own code for NVFP4.
 """
 
+from types import SimpleNamespace
+
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -12,6 +14,7 @@ from daemon.engines.test_relative import Repacking, flip, rig  # noqa: E402, F40
 from patchswarm.daemon.engines import relative  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
+from patchswarm.daemon.engines.sglang import reload  # noqa: E402
 
 EXPERTS, ROWS = 3, 8
 
@@ -90,12 +93,72 @@ async def test_new_scales_are_patched_and_what_follows_from_them_is_verified(rig
     assert [name[:2] for name in await rig.verify()] == ["1."]
 
 
-async def test_scales_for_which_the_engine_takes_another_branch_are_refused_and_then_reloaded(rig):  # noqa: F811
-    versions = [checkpoint(0), checkpoint(0) | {"1.2.1.scale_2": torch.tensor(3.0)}]
-    await rig.start([Repacking(Engine(fold, versions[0]))], versions)
-    with pytest.raises(Exception, match="in another way"):
-        await rig.step()
-    assert repacked(fold, versions[1]) == {name for name in versions[1] if name[0] == "1" and "scale" in name}
+class Reloading(Repacking):
+    def reload(self, path, names):
+        self.reloaded, fresh = names, Engine(fold, self.open(path))
+        for layer in {int(name[0]) for name in names}:
+            for name in ("weight", "scale_2", "input_scale", "gain"):
+                getattr(self.model.layers[layer], name).data = getattr(fresh.layers[layer], name).data
+
+
+async def test_a_module_whose_new_scales_take_another_branch_is_reloaded_alone(rig):  # noqa: F811
+    versions = [checkpoint(0), *(checkpoint(seed) | {"1.2.1.scale_2": torch.tensor(3.0)} for seed in (1, 2))]
+    worker = Reloading(engine := Engine(fold, versions[0]))
+    await rig.start([worker], versions)
+    assert await rig.stage() is None
+    assert "in another way" in rig.loader.files_reason
+    assert engine.values() == Engine(fold, versions[0]).values()
+    for version in versions[1:]:
+        assert (await rig.step(files=True)).reload
+        assert worker.reloaded == {name for name in version if name[0] == "1"}
+        assert engine.values() == Engine(fold, version).values()
+        assert worker._map.repacked == {name for name in worker.reloaded if "scale" in name}
+        assert (await rig.verify(), worker._map.verify(version).mismatched) == ([], ())
+
+
+def after_a_load(loaded):
+    """Calibrate on version 0, and then give the engine the tensors of another checkpoint."""
+    engine = Engine(fold, checkpoint(0))
+    weights = WeightMap(engine, checkpoint(0), engine)
+    assert (weights.calibrate(checkpoint(0)), weights.repacked) == ([], set())
+    for layer, fresh in zip(engine.layers, Engine(fold, loaded).layers, strict=True):
+        for name in ("weight", "scale_2", "input_scale", "gain"):
+            getattr(layer, name).data = getattr(fresh, name).data
+    return engine, weights
+
+
+def test_a_load_that_leaves_the_old_scales_fails_each_time():
+    new = checkpoint(1)
+    _, weights = after_a_load(new | {name: each for name, each in checkpoint(0).items() if "scale" in name})
+    for _ in range(3):
+        assert [name[:2] for name in weights.calibrate(new)] == ["0.", "1."]
+    assert "0.0.0.scale_2" in weights.verify(new).mismatched
+
+
+@pytest.mark.parametrize(("factor", "failures"), [(1 + 2**-22, 0), (2, 1)], ids=["rounding", "unseen branch"])
+def test_an_engine_that_computes_other_values_than_the_replay_falls_back_to_reloads(factor, failures):
+    new = checkpoint(1)
+    engine, weights = after_a_load(new)
+    engine.layers[1].gain *= factor
+    assert [len(weights.calibrate(new)) for _ in range(failures + 2)] == [1] * failures + [0, 0]
+    assert weights.repacked == {name for name in new if name[0] == "1" and "scale" in name}
+
+
+def test_a_load_that_takes_another_branch_does_not_fail():
+    new = checkpoint(1) | {"1.2.1.scale_2": torch.tensor(3.0)}
+    _, weights = after_a_load(new)
+    assert weights.calibrate(new) == []
+    assert weights.repacked == {name for name in new if name[0] == "1" and "scale" in name}
+
+
+def test_sglang_gets_a_deleted_scale_back_for_its_reload():
+    layer = Experts()
+    layer.quant_method, layer.scale_2.weight_loader = object(), print
+    reload.record_parameters(layer)
+    del layer.scale_2
+    assert reload._unpack(layer, {"weight": layer.weight.data}) == {}
+    scale = dict(layer.named_parameters())["scale_2"]
+    assert (scale.shape, scale.device, scale.weight_loader) == ((EXPERTS, 2), layer.weight.device, print)
 
 
 def repacked(convert, tensors):
@@ -117,11 +180,15 @@ def in_a_helper(layer):
     layer.kernel = {"gain": 1 / layer.scale_2}
 
 
+def as_numbers_in_a_helper(layer):
+    layer.kernel = SimpleNamespace(config={"gain": layer.scale_2.tolist()})
+
+
 def with_the_weights(layer):
     layer.gain = layer.weight.float().mean((2, 3)) * layer.scale_2
 
 
-@pytest.mark.parametrize("convert", [as_number, outside_torch, in_a_helper, with_the_weights])
+@pytest.mark.parametrize("convert", [as_number, outside_torch, in_a_helper, as_numbers_in_a_helper, with_the_weights])
 def test_scales_whose_effects_a_replay_would_miss_are_reloaded(convert):
     tensors = checkpoint(0)
     assert repacked(convert, tensors) >= {name for name in tensors if name.endswith("scale_2")}

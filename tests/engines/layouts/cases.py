@@ -60,6 +60,9 @@ CASES = [
     Case("vllm", "int4", "TRITON", linear="TritonW4A16"),
     Case("vllm", "int4", "MARLIN", linear="Marlin"),
     Case("vllm", "int4", "FLASHINFER_TRTLLM", "b200", linear="Marlin"),
+    # These delete their global scales after loading.
+    Case("sglang", "nvfp4_compressed", "marlin", linear="marlin"),
+    Case("sglang", "nvfp4_a16", "marlin", family="llama", linear="marlin"),
     *(Case("sglang", "bf16", each) for each in ("triton", "triton_interleaved", "flashinfer_cutlass", "deep_gemm")),
     Case("sglang", "bf16", "flashinfer_trtllm", "b200"),
     Case("sglang", "bf16_odd", "flashinfer_trtllm", "b200"),

@@ -4,7 +4,7 @@ import json
 import re
 
 import torch
-from quantized_checkpoints import write_like, write_quantized
+from quantized_checkpoints import read_tensors, write_like, write_quantized
 from real_engines import families, models
 
 from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
@@ -61,6 +61,10 @@ def _quantize(base, tensors, folder, number_format):
         return write_quantized(models.write_variant(base, plain, grown), folder, "nvfp4")
     if not reference.exists() and number_format == "mxfp4_stacked":
         _write(base, reference, _stacked(tensors), _STACKED)
+    elif not reference.exists() and number_format == "nvfp4_a16":  # ModelOpt's weight-only form
+        full = write_quantized(base, folder.with_name("full"), "nvfp4")
+        scheme = json.loads((full / "config.json").read_text())["quantization_config"] | {"quant_algo": "W4A16_NVFP4"}
+        _write(base, reference, {k: v for k, v in read_tensors(full).items() if "input_scale" not in k}, scheme)
     elif not reference.exists():
         write_quantized(base, reference, number_format)
     return write_like(models.write_variant(base, plain, tensors), folder, reference)

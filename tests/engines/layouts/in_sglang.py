@@ -100,7 +100,7 @@ def layout(case):
         patches[f"{deepep}.use_deepep"] = True
         patches[f"{deepep}.DeepEPBuffer.get_deepep_buffer"] = lambda *_, **__: AllToAll()
         patches[f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher"] = _dispatcher
-    experts = f"{SCHEMES}_wNa16_moe", f"{SCHEMES}_w4a16_mxfp4_moe"
+    experts = f"{SCHEMES}_wNa16_moe", f"{SCHEMES}_w4a16_mxfp4_moe", f"{SCHEMES}_w4a16_nvfp4_moe"
     for method in ("unquant", "fp8", "modelopt_quant", "mxfp4", *experts):
         patches[f"{LAYERS}.quantization.{method}.MoeRunner"] = _runner
     backend, interleaved, _ = case.experts.partition("_interleaved")
