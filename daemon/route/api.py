@@ -223,7 +223,7 @@ class FleetApi:
             return replies.response(failed[min(failed)])
         if not replies.accepted:  # a gateway of 0.3.0 blocks the route, which says nothing about the others
             return replies.response(next((each for each in replies.refused.values() if each.status != 403), None))
-        unable = {name for name, each in replies.refused.items() if each.status >= 500} | replies.silent
+        unable = {name for name, each in replies.refused.items() if each.status not in (403, 409)} | replies.silent
         passed, missing = len(replies.accepted), len(unable & listed)
         if missing >= passed:
             raise NoGatewayError(f"only {passed} of {passed + missing} gateways could check their weights")

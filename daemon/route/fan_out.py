@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -195,9 +196,7 @@ class FanOut:
 
     async def long_command(self, request: web.Request) -> Replies:
         """Like `command`, for a pass over the model. The slower gateways get several times what half of them took."""
-        return await self._gather(
-            request, request.raw_path, {}, lambda _: None, unlisted_s=UNLISTED_S, patience=_PATIENCE
-        )
+        return await self._call(request, {}, lambda _: None, UNLISTED_S, _PATIENCE)
 
     async def update(
         self, request: web.Request, headers: Mapping[str, str], confirmed: Callable[[Replies], Order | None]
@@ -211,10 +210,12 @@ class FanOut:
         headers: Mapping[str, str],
         confirmed: Callable[[Replies], Order | None],
         unlisted_s: float,
+        patience: float = 0.0,
     ) -> Replies:
-        replies = await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=unlisted_s)
+        gather = partial(self._gather, request, request.raw_path, headers, confirmed)
+        replies = await gather(unlisted_s=unlisted_s, patience=patience)
         if not (replies.accepted or replies.refused) and self._redial and await self._redial():
-            return await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=unlisted_s)
+            return await gather(unlisted_s=unlisted_s, patience=patience)
         return replies
 
     async def _gather(

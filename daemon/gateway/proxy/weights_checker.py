@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import msgspec
@@ -53,9 +53,10 @@ class _Call(msgspec.Struct):
 class _Snapshot:
     version: int
     checksums: dict[str, list[str]]
-    is_answered: bool = False
     is_reset: bool = False
     """The trainer takes the tensors for noise, and no update call has come since."""
+    verdicts: dict[tuple[int, bytes], str | WeightsCheckFailedError] = field(default_factory=dict)
+    """The last comparison's outcome, by version and call. Its answer may have reached only the router."""
 
 
 class WeightsChecker:
@@ -81,9 +82,9 @@ class WeightsChecker:
         call = await read_call(request, _Call)
         if call.action == "snapshot":
             message = await self._in_pass(call, self._take_snapshot)
-            self._taken().is_answered = True
         elif call.action == "reset_tensors":
-            self._taken().is_reset = True
+            snapshot = self._taken()
+            snapshot.is_reset, snapshot.verdicts = True, {}
             message = "no tensor was changed: the comparison verifies them against the version instead"
         elif call.action == "compare":
             message = await self._in_pass(call, lambda: self._compare(call, self._taken()))
@@ -112,7 +113,7 @@ class WeightsChecker:
     async def _take_snapshot(self) -> str:
         earlier, self._snapshot = self._snapshot, None
         applied = await self._latest()
-        if earlier and not earlier.is_answered and earlier.version == applied.version:
+        if earlier and not earlier.is_reset and not earlier.verdicts and earlier.version == applied.version:
             self._snapshot = earlier  # miles gives up after 120 s, and asks again
         else:
             version, ranks = await self._verifier.checksums(self._stream)
@@ -125,12 +126,22 @@ class WeightsChecker:
         return self._snapshot
 
     async def _compare(self, call: _Call, snapshot: _Snapshot) -> str:
-        if (await self._latest()).version == snapshot.version and snapshot.is_reset:
+        latest = (await self._latest()).version
+        if latest == snapshot.version and snapshot.is_reset:
             raise NothingToCompareError("no update has come since reset_tensors")
+        if (key := (latest, msgspec.json.encode(call))) not in snapshot.verdicts:
+            try:
+                snapshot.verdicts = {key: await self._verdict(call, snapshot)}
+            except WeightsCheckFailedError as error:
+                snapshot.verdicts = {key: error}
+        if isinstance(verdict := snapshot.verdicts[key], Exception):
+            raise verdict
+        return verdict
+
+    async def _verdict(self, call: _Call, snapshot: _Snapshot) -> str:
         if not (names := list(filter(call.covers, snapshot.checksums))):
             raise NothingToCompareError("the check covers no tensor", remedy="change its selector or its skip list")
         version, replies = await self._verifier.verify(self._stream, checksums=True)
-        self._snapshot = None
         if wrong := [name for reply in replies for name in reply.mismatched]:
             raise WeightsCheckFailedError(
                 f"tensor {wrong[0]!r} in the engine differed from version {version}",

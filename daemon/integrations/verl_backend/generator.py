@@ -99,6 +99,7 @@ class Generator:
             self.endpoint, VllmResponse if options.engine == "vllm" else SglangResponse, options.model
         )
         self._steps: dict[int, int] = {}
+        self._has_seen_images = False
         self._turns: OrderedDict[str, _LastTurn] = OrderedDict()
         # Ray limits an actor's concurrent calls, so waiting calls could shut out the call that they wait for.
         self._asking_oldest, self._asking_step = asyncio.Lock(), asyncio.Lock()
@@ -117,6 +118,8 @@ class Generator:
         if (images := media.get("image_data")) is not None:
             images = images if isinstance(images, list | tuple) else [images]
             request = await self._with_images(request, images, media.get("mm_processor_kwargs") or {})
+        if self._has_seen_images:  # a job with only text may use speculative decoding, which refused biases
+            request = self._without_placeholders(request)
         async with self._asking_oldest:
             oldest = await self._ledger.oldest_version()
         # verl takes a trajectory's range of steps from its first and last turn, so versions must not go back.
@@ -182,9 +185,13 @@ class Generator:
                 f"a prompt has places for {places} images, and comes with {len(given)}",
                 remedy="pass the images of all turns, and do not truncate the prompt",
             )
+        self._has_seen_images = True
+        return replace(request, images=images)
+
+    def _without_placeholders(self, request: Request) -> Request:
         biases = {**(request.sampling.get("logit_bias") or {}), **dict.fromkeys(self._policy.placeholders, _BANNED)}
-        sampling = {**request.sampling, "logit_bias": {str(token): bias for token, bias in biases.items()}}
-        return replace(request, images=images, sampling=sampling)
+        by_token = {str(token): bias for token, bias in biases.items()}
+        return replace(request, sampling={**request.sampling, "logit_bias": by_token})
 
     async def _step_of(self, version: int) -> int:
         if version not in self._steps:

@@ -240,7 +240,8 @@ class Reference:
 def _with_rope(table: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings whose position encoding is spelled as in transformers 5."""
     keys = "rope_theta", "rope_scaling", "rope_parameters"
-    if not any(table.get(key) for key in keys):
+    is_per_layer = any(isinstance(each, dict) for each in (table.get("rope_parameters") or {}).values())
+    if is_per_layer or not any(table.get(key) for key in keys):
         return dict(table)
     rope = {"rope_theta": table.get("rope_theta"), **(table.get("rope_scaling") or table.get("rope_parameters") or {})}
     kind = rope.pop("type", "default")

@@ -202,13 +202,14 @@ async def test_an_image_arrives_as_the_actor_sees_it_with_its_processor_settings
     assert job.bodies[0]["mm_processor_kwargs"] == {"max_pixels": 4}
 
 
-async def test_only_a_turn_with_images_bans_their_placeholders(job):
+async def test_placeholders_are_banned_from_the_first_image_on(job):
     generate = await job.start(vision=VISION)
-    await generate(prompt=SHOWN, media={"image_data": [RED]}, logit_bias={5: 1, IMAGE: 1})
     await generate(media={"image_data": [], "video_data": None})
-    with_images, without = (body.get("sampling_params", body) for body in job.bodies)
-    assert with_images["logit_bias"] == {"5": 1, str(IMAGE): -100, str(VIDEO): -100}
-    assert "logit_bias" not in without
+    await generate(prompt=SHOWN, media={"image_data": [RED]}, logit_bias={5: 1, IMAGE: 1})
+    await generate()
+    banned = {str(IMAGE): -100, str(VIDEO): -100}
+    biases = [body.get("sampling_params", body).get("logit_bias") for body in job.bodies]
+    assert biases == [None, {"5": 1, **banned}, banned]
 
 
 @pytest.mark.parametrize(("first_image", "start"), [(RED, 6), (BLUE, 0)])
