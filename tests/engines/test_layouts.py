@@ -32,9 +32,11 @@ def expectations(case):
         return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
     if (case.format, case.experts) == ("nvfp4", "MARLIN"):  # vLLM rescales the block scales by the largest of them
         return expected | {"reloaded": [pytest.approx(0.79, abs=0.01)] * 2}, "The kernel transforms these values"
-    if case.engine == "sglang" and case.format in {"nvfp4", "nvfp4_recomputed"}:
+    if case.engine == "sglang" and case.format in {"nvfp4", "nvfp4_recomputed", "nvfp4_unshared"}:
         # Gate and up load their input scales over each other.
         return expected | {"reloaded": [0, 0], "unchecked": 16}, "keep them the same"
+    if case.format == "nvfp4_unshared":  # vLLM takes another branch, so the experts of one layer are reloaded
+        return expected | {"reloaded": [pytest.approx(0.34, abs=0.01)] * 2, "unchecked": 24}, "keep them the same"
     if case.format == "int4":  # the dense layers' `weight_shape`
         return expected | {"reloaded": [0, 0], "unchecked": 8, "scales_changed": True}, None
     if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`

@@ -50,7 +50,7 @@ CASES = [
     Case("vllm", "nvfp4", "FLASHINFER_CUTLASS", "b200", linear="FlashInferTrtllmNvFp4"),
     *(
         Case("vllm", each, "FLASHINFER_TRTLLM", "b200", linear="FlashInferCuteDslNvFp4")
-        for each in ("nvfp4", "nvfp4_recomputed")
+        for each in ("nvfp4", "nvfp4_recomputed", "nvfp4_unshared")
     ),
     Case("vllm", "nvfp4", "MARLIN", linear="MarlinNvFp4"),
     Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200", linear="FlashInferMxFp4"),
@@ -79,7 +79,7 @@ CASES = [
     Case("sglang", "nvfp4", "flashinfer_cutlass", "b200", linear="flashinfer_trtllm"),
     *(
         Case("sglang", each, "flashinfer_trtllm", "b200", linear="flashinfer_cutedsl")
-        for each in ("nvfp4", "nvfp4_recomputed")
+        for each in ("nvfp4", "nvfp4_recomputed", "nvfp4_unshared")
     ),
     Case("sglang", "nvfp4", "marlin", linear="marlin"),
     Case("sglang", "mxfp4", "marlin", family="llama"),  # its Qwen3-MoE does not load these experts

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import torch
 from quantized_checkpoints import read_tensors, write_like, write_quantized
@@ -59,6 +60,12 @@ def _quantize(base, tensors, folder, number_format):
     if number_format == "nvfp4_recomputed":
         grown = {name: each * (1 + int(folder.name) / 64) for name, each in tensors.items()}
         return write_quantized(models.write_variant(base, plain, grown), folder, "nvfp4")
+    if number_format == "nvfp4_unshared":  # in version 2, one expert's gate and up have different global scales
+        stored = read_tensors(shared := write_quantized(models.write_variant(base, plain, tensors), reference, "nvfp4"))
+        stored["model.layers.1.mlp.experts.1.up_proj.weight_scale_2"] *= 2 if folder.name == "2" else 1
+        models.write_variant(shared, folder, stored)
+        shutil.rmtree(shared)
+        return folder
     if not reference.exists() and number_format == "mxfp4_stacked":
         _write(base, reference, _stacked(tensors), _STACKED)
     elif not reference.exists() and number_format == "nvfp4_a16":  # ModelOpt's weight-only form
