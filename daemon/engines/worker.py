@@ -698,7 +698,8 @@ def _scales_problem(scales: list[str]) -> str:
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
     try:
         wrong = filter(None, map(Elements.mismatch, weights.sample(checkpoint)))
-        return all(weights.derivations({name}) for name in wrong)  # the calibration renews the host's scales
+        # The host's copy of the scales is old until the calibration, so the device's decides.
+        return all(weights.derivations({name}) for name in wrong) and not weights.contradicts_scales(checkpoint)
     except ValueError:  # the reload gave a parameter another layout
         return False
 

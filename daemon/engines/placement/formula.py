@@ -158,10 +158,13 @@ class Derivation:
         Another branch, an assumed input and a difference in rounding prove nothing.
         """
         pairs = self._pairs(loaded)
-        return all(each is not None for each in self._others.values()) and not all(
-            torch.allclose(held.cpu().double(), value.double(), _ROUNDING, torch.finfo().tiny, equal_nan=True)
-            for held, value in pairs
-        )
+        is_known = all(each is not None for each in self._others.values())
+        return is_known and not all(_is_close(held, value).all() for held, value in pairs)
+
+    def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
+        """Return whether any element still follows from the earlier scales, and not from these."""
+        pairs = zip(self._pairs(self.loaded), self._pairs(loaded), strict=False)
+        return any(((held.cpu() == old) & ~_is_close(held, new)).any() for (held, old), (_, new) in pairs)
 
     def replay(self, loaded: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Return the formula's outputs for these scales, or None for another branch. This uses only host memory."""
@@ -183,3 +186,7 @@ class Derivation:
         held = getattr(self.module, name, None)
         fits = isinstance(held, torch.Tensor) and (held.dtype, held.shape) == (view.dtype, view.shape)
         return held.data if held is not None and fits else None
+
+
+def _is_close(held: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    return torch.isclose(held.cpu().double(), value.double(), _ROUNDING, torch.finfo().tiny, equal_nan=True)

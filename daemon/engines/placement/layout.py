@@ -345,7 +345,15 @@ class Layout:
             breathe()
             if each.contradicts(self._scales(each, checkpoint)):
                 self._contradicting.append(each)
-        return [min(each.tensors) for each in self._contradicting if each not in before or each.holds()]
+        return [
+            min(each.tensors)
+            for each in self._contradicting
+            if each not in before or each.keeps_old(self._scales(each, checkpoint))
+        ]
+
+    def contradicts_scales(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a module with patched scales holds values that cannot have come from the checkpoint's."""
+        return any(each.contradicts(self._scales(each, checkpoint)) for each in self._deriving)
 
     def _compare(self, checkpoint: Checkpoint) -> _Findings:
         """Compare a sample of each placement, and all scales, which show whether the engine requantized."""

@@ -117,7 +117,8 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
 def _is_converted_once(module: torch.nn.Module) -> bool:
     """Return whether byte scales became those of block FP8 in FNUZ. SGLang then forgets the checkpoint's format."""
-    casts = {(first.dtype, getattr(module, name, first).dtype) for name, first in vars(module)[_RECORD].items()}
+    recorded = vars(module)[_RECORD].items()
+    casts = {(first.dtype, getattr(getattr(module, name, None), "dtype", first.dtype)) for name, first in recorded}
     return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal
 
 import msgspec
@@ -52,11 +52,17 @@ class _Call(msgspec.Struct):
 @dataclass(slots=True)
 class _Snapshot:
     version: int
+    load: object
     checksums: dict[str, list[str]]
+    is_used: bool = False
+    """The trainer has gone on to a later call, so it will not ask for this snapshot again."""
     is_reset: bool = False
     """The trainer takes the tensors for noise, and no update call has come since."""
-    verdicts: dict[tuple[int, bytes], str | WeightsCheckFailedError] = field(default_factory=dict)
-    """The last comparison's outcome, by version and call. Its answer may have reached only the router."""
+    is_compared: bool = False
+    passed: tuple[object, str] | None = None
+    """The load and call of the last comparison that passed, and its answer, which may have reached only the router."""
+    failure: WeightsCheckFailedError | None = None
+    """It stands until the next snapshot, even if the gateway repairs the engine."""
 
 
 class WeightsChecker:
@@ -75,7 +81,7 @@ class WeightsChecker:
     def updated(self) -> None:
         """Note that an update call has been answered."""
         if self._snapshot:
-            self._snapshot.is_reset = False
+            self._snapshot.is_used, self._snapshot.is_reset, self._snapshot.passed = True, False, None
 
     async def handle(self, request: web.Request) -> web.Response:
         """Answer one call. Raises GatewayError."""
@@ -83,8 +89,9 @@ class WeightsChecker:
         if call.action == "snapshot":
             message = await self._in_pass(call, self._take_snapshot)
         elif call.action == "reset_tensors":
-            snapshot = self._taken()
-            snapshot.is_reset, snapshot.verdicts = True, {}
+            if self._snapshot and self._snapshot.is_compared:  # this gateway has missed the new job's snapshot
+                self._snapshot = None
+            self._taken().is_used = self._taken().is_reset = True
             message = "no tensor was changed: the comparison verifies them against the version instead"
         elif call.action == "compare":
             message = await self._in_pass(call, lambda: self._compare(call, self._taken()))
@@ -113,11 +120,11 @@ class WeightsChecker:
     async def _take_snapshot(self) -> str:
         earlier, self._snapshot = self._snapshot, None
         applied = await self._latest()
-        if earlier and not earlier.is_reset and not earlier.verdicts and earlier.version == applied.version:
+        if earlier and not earlier.is_used and earlier.load == _load(applied):
             self._snapshot = earlier  # miles gives up after 120 s, and asks again
         else:
             version, ranks = await self._verifier.checksums(self._stream)
-            self._snapshot = _Snapshot(version, _by_name(ranks))
+            self._snapshot = _Snapshot(version, _load(applied), _by_name(ranks))
         return f"took the checksums of version {self._snapshot.version}"
 
     def _taken(self) -> _Snapshot:
@@ -126,17 +133,19 @@ class WeightsChecker:
         return self._snapshot
 
     async def _compare(self, call: _Call, snapshot: _Snapshot) -> str:
-        latest = (await self._latest()).version
-        if latest == snapshot.version and snapshot.is_reset:
+        if snapshot.failure:
+            raise snapshot.failure
+        applied = await self._latest()
+        if applied.version == snapshot.version and snapshot.is_reset:
             raise NothingToCompareError("no update has come since reset_tensors")
-        if (key := (latest, msgspec.json.encode(call))) not in snapshot.verdicts:
+        snapshot.is_used = snapshot.is_compared = True
+        if snapshot.passed is None or snapshot.passed[0] != (_load(applied), call):
             try:
-                snapshot.verdicts = {key: await self._verdict(call, snapshot)}
+                snapshot.passed = (_load(applied), call), await self._verdict(call, snapshot)
             except WeightsCheckFailedError as error:
-                snapshot.verdicts = {key: error}
-        if isinstance(verdict := snapshot.verdicts[key], Exception):
-            raise verdict
-        return verdict
+                snapshot.failure = error
+                raise
+        return snapshot.passed[1]
 
     async def _verdict(self, call: _Call, snapshot: _Snapshot) -> str:
         if not (names := list(filter(call.covers, snapshot.checksums))):
@@ -155,6 +164,11 @@ class WeightsChecker:
                 f"version {version} differs from the snapshot of version {snapshot.version} in {differences}"
             )
         return f"{len(names)} tensors of version {version} equal the snapshot of version {snapshot.version}"
+
+
+def _load(applied: Applied) -> object:
+    """Return a value that differs between versions, and between two loads of one version."""
+    return applied.order, applied.salt
 
 
 def _by_name(ranks: Iterable[dict[str, str]]) -> dict[str, list[str]]:

@@ -15,6 +15,7 @@ from patchswarm.daemon.engines import relative  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
 from patchswarm.daemon.engines.sglang import reload  # noqa: E402
+from patchswarm.daemon.engines.worker import _looks_loaded  # noqa: E402
 
 EXPERTS, ROWS = 3, 8
 
@@ -135,6 +136,16 @@ def test_a_load_that_leaves_the_old_scales_fails_each_time():
     assert "0.0.0.scale_2" in weights.verify(new).mismatched
 
 
+def test_a_load_that_leaves_one_old_value_is_seen_before_calibration_and_fails_each_time():
+    new = checkpoint(1) | {name: each for name, each in checkpoint(0).items() if "input" in name}
+    engine, weights = after_a_load(new)
+    assert _looks_loaded(weights, new)
+    engine.layers[1].gain[2] = Engine(fold, checkpoint(0)).layers[1].gain[2]
+    assert not _looks_loaded(weights, new)
+    for _ in range(3):
+        assert [name[:2] for name in weights.calibrate(new)] == ["1."]
+
+
 @pytest.mark.parametrize(("factor", "failures"), [(1 + 2**-22, 0), (2, 1)], ids=["rounding", "unseen branch"])
 def test_an_engine_that_computes_other_values_than_the_replay_falls_back_to_reloads(factor, failures):
     new = checkpoint(1)
@@ -156,6 +167,8 @@ def test_sglang_gets_a_deleted_scale_back_for_its_reload():
     layer.quant_method, layer.scale_2.weight_loader = object(), print
     reload.record_parameters(layer)
     del layer.scale_2
+    layer.input_scale = None
+    assert not reload._is_converted_once(layer)
     assert reload._unpack(layer, {"weight": layer.weight.data}) == {}
     scale = dict(layer.named_parameters())["scale_2"]
     assert (scale.shape, scale.device, scale.weight_loader) == ((EXPERTS, 2), layer.weight.device, print)

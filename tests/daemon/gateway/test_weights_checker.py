@@ -104,6 +104,7 @@ async def test_the_same_weights_pass_unharmed_and_a_new_host_does_not_count(flee
     answer = await fleet.check("compare", allow_quant_error=False, selector="all")
     assert (answer.status, answer.headers["X-Patchswarm-Gateways"]) == (200, "2/3")
     assert "of version 2 equal the snapshot of version 1" in answer.json()["message"]
+    assert (await fleet.check("reset_tensors")).status == 409, "the next job needs a snapshot of its own"
 
 
 async def test_an_export_that_changes_a_tensor_fails_unless_that_is_skipped(fleet):
