@@ -167,7 +167,7 @@ class WeightsChecker:
 
 
 def _load(applied: Applied) -> object:
-    """Return a value that differs between versions, and between two loads of one version."""
+    """Return a value that differs between versions, and once the weights of one have been in doubt."""
     return applied.order, applied.salt
 
 
