@@ -162,9 +162,12 @@ class Derivation:
         return is_known and not all(_is_close(held, value).all() for held, value in pairs)
 
     def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
-        """Return whether any element still follows from the earlier scales, and not from these."""
-        pairs = zip(self._pairs(self.loaded), self._pairs(loaded), strict=False)
-        return any(((held.cpu() == old) & ~_is_close(held, new)).any() for (held, old), (_, new) in pairs)
+        """Return whether each element that does not follow from these scales still follows from the earlier ones."""
+        before, after = self._pairs(self.loaded), self._pairs(loaded)
+        return len(before) == len(after) and all(
+            ((held.cpu() == old) | _is_close(held, new)).all()
+            for (held, old), (_, new) in zip(before, after, strict=True)
+        )
 
     def replay(self, loaded: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Return the formula's outputs for these scales, or None for another branch. This uses only host memory."""

@@ -62,7 +62,7 @@ class _Snapshot:
     passed: tuple[object, str] | None = None
     """The load and call of the last comparison that passed, and its answer, which may have reached only the router."""
     failure: WeightsCheckFailedError | None = None
-    """It stands until the next snapshot, even if the gateway repairs the engine."""
+    """It stands until the next snapshot or update, even if the gateway repairs the engine."""
 
 
 class WeightsChecker:
@@ -80,8 +80,10 @@ class WeightsChecker:
 
     def updated(self) -> None:
         """Note that an update call has been answered."""
-        if self._snapshot:
-            self._snapshot.is_used, self._snapshot.is_reset, self._snapshot.passed = True, False, None
+        if self._snapshot and self._snapshot.is_compared:  # its verdict must not reach another job
+            self._snapshot = None
+        elif self._snapshot:
+            self._snapshot.is_used, self._snapshot.is_reset = True, False
 
     async def handle(self, request: web.Request) -> web.Response:
         """Answer one call. Raises GatewayError."""
