@@ -14,10 +14,9 @@ from numpy.typing import NDArray
 from ...protocol.dtypes import FLOAT_BYTES, NUMPY
 from ...protocol.safetensors import LENGTH_BYTES, parse_header
 from ...protocol.wire.layout import Region
-from .export.precision import regions_in
 from .tensors.arrays import Cast, Spec, overflow
 from .tensors.shard_writer import File, header_bytes
-from .tensors.stored import stored_in
+from .tensors.stored import regions_in, stored_in
 
 _PIECE_BYTES: Final = 512 * 1024
 """Small enough for a piece's temporaries to stay in the CPU's cache."""

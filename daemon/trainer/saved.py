@@ -27,7 +27,7 @@ from .layout_check import Known, known_of, last_layout
 from .tensors.arrays import Cast, Spec
 
 if TYPE_CHECKING:
-    from .quantization.reference import Reference
+    from .export.reference import Reference
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ class SavedCheckpoint:
             with staging.reporting(root):
                 files.mkdir()
                 if self.reference is not None:
-                    from .quantization.saved import write_quantized  # imports torch
+                    from .file_quantize import write_quantized  # imports torch
 
                     chosen, departures = write_quantized(
                         self.reference, directory, chosen, files, self.dtype, self.keep, self.side_files

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 import torch
 from safetensors.torch import load_file, save_file
 
-from patchswarm.daemon.trainer.quantization import saved
-from patchswarm.daemon.trainer.quantization.reference import Reference
+from patchswarm.daemon.trainer import file_quantize
+from patchswarm.daemon.trainer.export.reference import Reference
 
 _E2M1: Final = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 _FUSED: Final = re.compile(r"\b((q|k|v)_proj|q_a_proj|kv_a_proj_with_mqa)\b|\b(gate|up)_proj\b")
@@ -93,7 +93,9 @@ def write_quantized(plain: Path, folder: Path, name: str, layers: str = r"layers
 def write_like(plain: Path, folder: Path, reference: Path) -> Path:
     """Copy a 16-bit checkpoint as `patchswarm publish --quantize-like` would publish it."""
     shutil.copytree(plain, folder, ignore=shutil.ignore_patterns("*.safetensors*"))
-    saved.write_quantized(Reference(reference), plain, [each.name for each in plain.iterdir()], folder, None, ())
+    file_quantize.write_quantized(
+        Reference(reference), plain, [each.name for each in plain.iterdir()], folder, None, ()
+    )
     return folder
 
 

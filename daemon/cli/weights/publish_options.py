@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 if TYPE_CHECKING:
-    from ...trainer.quantization.reference import Reference
+    from ...trainer.export.reference import Reference
 
 weights_only = click.option(
     "--weights-only",

@@ -9,7 +9,7 @@ from typing import Final
 from ....protocol.wire.layout import Region
 from ...engines.tensor_names import weight_files
 from ...errors import BadInputError
-from ...trainer.export.precision import regions_in
+from ...trainer.tensors.stored import regions_in
 
 _SAMPLES: Final = 64
 _SAMPLE_BYTES: Final = 4096

@@ -30,10 +30,10 @@ from .megatron import MegatronModel, base_directory, check_against_base, chunks_
 from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout
 
 if TYPE_CHECKING:
-    from ..quantization.reference import Reference
     from .carried import Carried
     from .fp8 import Choice
     from .fp8_base import Fp8Base
+    from .reference import Reference
 
 _TOKENIZER: Final = "tokenizer.json"
 
@@ -250,7 +250,7 @@ class ModelExporter:
 def open_reference(name: str | os.PathLike[str], *, power_of_two: bool = False) -> Reference:
     """Read the checkpoint that `quantize_like` names. Raises BadInputError, also if torch is not installed."""
     try:
-        from ..quantization.reference import Reference
+        from .reference import Reference
     except ModuleNotFoundError as error:
         raise BadInputError(
             f"quantizing needs {error.name}", remedy="install patchswarm[quantize] where the weights are published"

@@ -14,15 +14,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
-from ....protocol.safetensors import LENGTH_BYTES
-from ....protocol.wire.layout import Region, Role
+from ....protocol.wire.layout import Role
 from ....storage.checkpoint.lost_tensors import counted
-from ....storage.checkpoint.safetensors import file_regions, header_length
-from ....storage.errors import StorageError
-from ...errors import BadInputError, reason
+from ...errors import BadInputError
 from ..layout_check import Known
 from ..tensors.arrays import Cast, Spec
 from ..tensors.description import SCALE
+from ..tensors.stored import regions_in
 
 HALVES: Final = frozenset({"BF16", "F16"})
 
@@ -30,18 +28,6 @@ HALVES: Final = frozenset({"BF16", "F16"})
 def is_auto(dtype: Any) -> bool:
     """Return whether `dtype` asks for the base checkpoint's dtypes."""
     return isinstance(dtype, str) and dtype == "auto"
-
-
-def regions_in(path: Path) -> tuple[Region, ...]:
-    """Read the header of a safetensors file. Raises BadInputError."""
-    try:
-        with path.open("rb") as file:
-            size = path.stat().st_size
-            return file_regions(file.read(header_length(file.read(LENGTH_BYTES), size, str(path))), size, str(path))
-    except OSError as error:
-        raise BadInputError(f"cannot read {path}: {reason(error)}") from None
-    except StorageError as error:
-        raise BadInputError(str(error), remedy="check that the file is complete") from None
 
 
 def tensors_in(directory: Path | None) -> Known:

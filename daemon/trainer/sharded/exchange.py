@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from math import prod
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +26,9 @@ from .assignment import Piece
 from .group import PeerFailedError, RankGroup
 from .parts import INPUT, Parts, cut_from
 from .schedule import Cut, Inventory, Schedule, Task
+
+if TYPE_CHECKING:
+    from ..quantization.quantizer import Quantizer
 
 _Bytes = NDArray[np.uint8]
 
@@ -87,7 +90,7 @@ class Exchange:
         self._schedule = schedule
         self._parts = parts
         self._reader = reader
-        self._quantization = export.quantization
+        self._quantization: Quantizer | None = export.quantization
         self._values = {
             cut: cut_from(parts.boxes[cut.name], cut.box) for cut in schedule.reads if cut.name in parts.boxes
         }

@@ -12,7 +12,7 @@ from functools import lru_cache
 from itertools import product
 from math import prod
 from operator import mul, sub
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
@@ -21,6 +21,9 @@ from ..tensors.arrays import Cast, Spec, planned_spec
 from ..tensors.boxes import Box, boxes_of_run, flat_index
 from ..tensors.description import Export, Group, View, on_mesh_device
 from ..tensors.shard import Shards
+
+if TYPE_CHECKING:
+    from ..quantization.quantizer import Quantizer
 
 INPUT: Final = " (before conversion)"
 """The suffix that distinguishes the name of a conversion's input from that of an output."""
@@ -51,7 +54,7 @@ class Parts:
         self.is_sharded = False
         self.weights: dict[str, str] = {}
         """The unquantized name of each quantized weight in `boxes`, which has it under the name of its values."""
-        self._quantizer = export.quantization
+        self._quantizer: Quantizer | None = export.quantization
         source = self._quantizer.source if self._quantizer else export
         carried = export.groups[len(source.groups) :]
         for group, final in zip([*source.groups, *carried], export.groups, strict=True):

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ....storage.checkpoint.lost_tensors import counted
 from .arrays import Cast, Spec, identity, spec_of
-
-if TYPE_CHECKING:
-    from ..quantization.quantizer import Quantizer
 
 METADATA: Final = {"format": "pt"}
 SCALE: Final = "_scale_inv"
@@ -88,7 +85,8 @@ class Export:
     omitted: frozenset[str] = frozenset()
     """Tensors that a version may have or lack: tied ones, and those of the base that the model does not load."""
     warnings: Sequence[str] = ()
-    quantization: Quantizer | None = None
+    quantization: Any = None
+    """The `Quantizer` that has made this export from an unquantized one."""
     carried: Sequence[str] = ()
     """Tensors that the trainer lacks, and that come from the checkpoint which `quantize_like` names."""
     dropped: Sequence[str] = ()

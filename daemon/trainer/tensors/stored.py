@@ -8,9 +8,11 @@ from itertools import groupby
 from math import prod
 from pathlib import Path
 
-from ....protocol.wire.layout import Role
+from ....protocol.safetensors import LENGTH_BYTES
+from ....protocol.wire.layout import Region, Role
+from ....storage.checkpoint.safetensors import file_regions, header_length
+from ....storage.errors import StorageError
 from ...errors import BadInputError, reason
-from ..export.precision import regions_in
 from .arrays import Raw, Spec, shared_spec
 
 
@@ -23,6 +25,18 @@ class Stored:
     spec: Spec
     stamp: tuple[int, int, int]
     """The file's inode, size and modification time when its header was read."""
+
+
+def regions_in(path: Path) -> tuple[Region, ...]:
+    """Read the header of a safetensors file. Raises BadInputError."""
+    try:
+        with path.open("rb") as file:
+            size = path.stat().st_size
+            return file_regions(file.read(header_length(file.read(LENGTH_BYTES), size, str(path))), size, str(path))
+    except OSError as error:
+        raise BadInputError(f"cannot read {path}: {reason(error)}") from None
+    except StorageError as error:
+        raise BadInputError(str(error), remedy="check that the file is complete") from None
 
 
 def stored_in(paths: Iterable[Path]) -> dict[str, Stored]:

@@ -52,7 +52,7 @@ from .folder_history import content_of, is_rewritten, precedes, reason_to_skip, 
 from .watcher_state import Done, Intent, WatcherState, open_record
 
 if TYPE_CHECKING:
-    from ..quantization.reference import Reference
+    from ..export.reference import Reference
 
 PASSING: Final = (
     NotRunningError,

@@ -17,7 +17,7 @@ from support.pretend_cuda import pretend_cuda
 from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 
 from patchswarm import BadTensorError
-from patchswarm.daemon.trainer.quantization.reference import Reference
+from patchswarm.daemon.trainer.export.reference import Reference
 from patchswarm.daemon.trainer.tensors.description import Export, Group
 
 __all__ = ["small_slabs"]

@@ -21,7 +21,7 @@ from patchswarm import BadTensorError, Publisher
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import BadInputError, Exit
-from patchswarm.daemon.trainer.quantization.reference import Reference
+from patchswarm.daemon.trainer.export.reference import Reference
 from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
 from patchswarm.daemon.trainer.watch.watcher_state import open_record
 

@@ -8,21 +8,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ....protocol.dtypes import FLOAT_BYTES
-from ....storage.checkpoint.file_kinds import is_weights
-from ....storage.checkpoint.lost_tensors import counted
-from ...errors import BadInputError, reason
-from .. import ranks
-from ..errors import BadTensorError
-from ..export.side_files import CONFIG
-from ..file_cast import cast_spec
-from ..file_filter import side_files_in
-from ..tensors.arrays import Reader
-from ..tensors.description import METADATA, Export, Group
-from ..tensors.shard_writer import SHARD_BYTES, Writer
-from ..tensors.stored import Stored, read, stored_in
-from .blocks import as_torch
-from .reference import Reference, ties_head
+from ...protocol.dtypes import FLOAT_BYTES
+from ...storage.checkpoint.file_kinds import is_weights
+from ...storage.checkpoint.lost_tensors import counted
+from ..errors import BadInputError, reason
+from . import ranks
+from .errors import BadTensorError
+from .export.reference import Reference, ties_head
+from .export.side_files import CONFIG
+from .file_cast import cast_spec
+from .file_filter import side_files_in
+from .quantization.blocks import as_torch
+from .tensors.arrays import Reader
+from .tensors.description import METADATA, Export, Group
+from .tensors.shard_writer import SHARD_BYTES, Writer
+from .tensors.stored import Stored, read, stored_in
 
 
 def write_quantized(

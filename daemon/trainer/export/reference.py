@@ -20,19 +20,19 @@ from ....protocol.dtypes import FLOAT_BYTES
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..errors import BadTensorError
-from ..export import chat_templates
-from ..export.base import read_base
-from ..export.layers import ENCODER, is_draft
-from ..export.precision import choose_cast, is_auto, main_dtype
-from ..export.side_files import CONFIG, edited_config, local_copy
 from ..layout_check import Known, known_of
+from ..quantization.block_fp8 import BlockFp8
+from ..quantization.quantizer import Quantizer
+from ..quantization.rearrangement import expert_parts, rearranged
+from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
 from ..tensors.arrays import Cast, Raw
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.stored import read, stored_in
-from .block_fp8 import BlockFp8
-from .quantizer import Quantizer
-from .rearrangement import expert_parts, rearranged
-from .recognition import CALIBRATED, Recognition, UnknownFormatError
+from . import chat_templates
+from .base import read_base
+from .layers import ENCODER, is_draft
+from .precision import choose_cast, is_auto, main_dtype
+from .side_files import CONFIG, edited_config, local_copy
 
 _MODELOPT: Final = "hf_quant_config.json"
 _HEAD: Final = re.compile(r"(.+\.)?lm_head\.weight")
