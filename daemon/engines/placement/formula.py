@@ -162,10 +162,10 @@ class Derivation:
         return is_known and not all(_is_close(held, value).all() for held, value in pairs)
 
     def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
-        """Return whether each element that does not follow from these scales still follows from the earlier ones."""
+        """Return whether the earlier scales explain all that is wrong with one of the module's tensors."""
         before, after = self._pairs(self.loaded), self._pairs(loaded)
-        return len(before) == len(after) and all(
-            ((held.cpu() == old) | _is_close(held, new)).all()
+        return len(before) == len(after) and any(
+            not (fits := _is_close(held, new)).all() and ((held.cpu() == old) | fits).all()
             for (held, old), (_, new) in zip(before, after, strict=True)
         )
 

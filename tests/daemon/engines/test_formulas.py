@@ -141,6 +141,7 @@ def test_a_load_that_leaves_one_old_value_is_seen_before_calibration_and_fails_e
     engine, weights = after_a_load(new)
     assert _looks_loaded(weights, new)
     engine.layers[1].gain[2] = Engine(fold, checkpoint(0)).layers[1].gain[2]
+    engine.layers[1].scale_2.data *= 2  # this one is neither old nor new
     assert not _looks_loaded(weights, new)
     for _ in range(3):
         assert [name[:2] for name in weights.calibrate(new)] == ["1."]

@@ -126,6 +126,8 @@ async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     assert (status, answer.headers["X-Patchswarm-Gateways"]) == (422, "1/2")
     assert "'experts' in the engine differed from version 1" in message
     assert problem(await fleet.check("compare")) == (status, message), "the engine has been repaired meanwhile"
+    assert (await fleet.router.ask("/pull_weights", {"target_version": 0})).status == 200
+    assert (await fleet.check("compare")).status == 409, "the verdict does not outlast an update"
 
 
 async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet):
