@@ -61,7 +61,7 @@ class _Snapshot:
     is_compared: bool = False
     passed: tuple[object, str] | None = None
     """The load and call of the last comparison that passed, and its answer, which may have reached only the router."""
-    failure: WeightsCheckFailedError | None = None
+    rejection: WeightsCheckFailedError | None = None
     """It stands until the next snapshot or update, even if the gateway repairs the engine."""
 
 
@@ -135,8 +135,8 @@ class WeightsChecker:
         return self._snapshot
 
     async def _compare(self, call: _Call, snapshot: _Snapshot) -> str:
-        if snapshot.failure:
-            raise snapshot.failure
+        if snapshot.rejection:
+            raise snapshot.rejection
         applied = await self._latest()
         if applied.version == snapshot.version and snapshot.is_reset:
             raise NothingToCompareError("no update has come since reset_tensors")
@@ -145,7 +145,7 @@ class WeightsChecker:
             try:
                 snapshot.passed = (_load(applied), call), await self._verdict(call, snapshot)
             except WeightsCheckFailedError as error:
-                snapshot.failure = error
+                snapshot.rejection = error
                 raise
         return snapshot.passed[1]
 
