@@ -348,7 +348,8 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
                     await fleet.publish(3)
                 await fleet.gateway.at(3)
                 assert not fleet.holds(3)
-            await fleet.repaired(2)
+            # It need not be idle: it may be asking again for version 3, which this host cannot build yet.
+            await fleet.gateway.until(lambda now: now.applied and now.applied.version == 2 and fleet.holds(2))
             with pytest.raises(UnknownVersionError, match="neither held here nor reached"):
                 await client.delta(STREAM, 2, 3, after_doubts=[doubt.id for doubt in fleet.doubts])
         await fleet.repaired(3)
