@@ -162,10 +162,12 @@ class Derivation:
         return is_known and not all(_is_close(held, value).all() for held, value in pairs)
 
     def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
-        """Return whether the earlier scales explain all that is wrong with one of the module's tensors."""
-        before, after = self._pairs(self.loaded), self._pairs(loaded)
-        return len(before) == len(after) and any(
+        """Return whether earlier scales, all or one kind, explain all that is wrong with a tensor of the module."""
+        after, stale = self._pairs(loaded), [self.loaded, *({**loaded, name: old} for name, old in self.loaded.items())]
+        return any(
             not (fits := _is_close(held, new)).all() and ((held.cpu() == old) | fits).all()
+            for before in map(self._pairs, stale)
+            if len(before) == len(after)
             for (held, old), (_, new) in zip(before, after, strict=True)
         )
 

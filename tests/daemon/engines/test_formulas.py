@@ -128,9 +128,10 @@ def after_a_load(loaded):
     return engine, weights
 
 
-def test_a_load_that_leaves_the_old_scales_fails_each_time():
+@pytest.mark.parametrize("stale", ["scale", "scale_2", "input_scale"])
+def test_a_load_that_leaves_the_old_scales_fails_each_time(stale):
     new = checkpoint(1)
-    _, weights = after_a_load(new | {name: each for name, each in checkpoint(0).items() if "scale" in name})
+    _, weights = after_a_load(new | {name: each for name, each in checkpoint(0).items() if stale in name})
     for _ in range(3):
         assert [name[:2] for name in weights.calibrate(new)] == ["0.", "1."]
     assert "0.0.0.scale_2" in weights.verify(new).mismatched
