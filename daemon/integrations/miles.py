@@ -7,7 +7,6 @@ import http.client
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Final
 
 from ..trainer.slime.format import number_of
@@ -45,5 +44,4 @@ def _warn_of_host_settings(args: Any) -> None:
             host = json.load(connection.getresponse())
         flags = vars(args) | ({"sglang_dtype": "float16"} if getattr(args, "fp16", False) else {})
         if isinstance(host, dict):
-            flags["rollout_external_engine_infos"] = [{"server_info": host}]
-            slime._warn_of_host_settings(SimpleNamespace(**flags))  # noqa: SLF001
+            slime.warn_of_differences(flags, host)

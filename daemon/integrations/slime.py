@@ -114,17 +114,21 @@ def wait_for_weights(source_dir: str, target_version: int) -> None:
 def _warn_of_host_settings(args: Any) -> None:
     """Compare the trainer's --sglang-… flags with the settings that slime has read from a host."""
     for engine in getattr(args, "rollout_external_engine_infos", None) or ():
-        host = engine.get("server_info", {})
-        for name in _RESULT_SETTINGS:
-            wanted, flag = getattr(args, f"sglang_{name}", None), name.replace("_", "-")
-            if wanted not in (None, False, "auto", "{}") and wanted != host.get(name, wanted):
-                option = f"--{flag}" if wanted is True else f"--{flag} {shlex.quote(str(wanted))}"
-                _LOG.warning("--sglang-%s does not reach the rollout hosts: start SGLang with %s", flag, option)
-        if host.get(_DETERMINISTIC) and not getattr(args, f"sglang_{_DETERMINISTIC}", True):
-            _LOG.warning(
-                "a rollout host is deterministic and the trainer sends no seeds, so a prompt's samples will be equal: "
-                "add --sglang-enable-deterministic-inference"
-            )
+        warn_of_differences(vars(args), engine.get("server_info", {}))
+
+
+def warn_of_differences(flags: Mapping[str, Any], host: Mapping[str, Any]) -> None:
+    """Log each of a trainer's --sglang-… flags that changes results and that a host's settings lack."""
+    for name in _RESULT_SETTINGS:
+        wanted, flag = flags.get(f"sglang_{name}"), name.replace("_", "-")
+        if wanted not in (None, False, "auto", "{}") and wanted != host.get(name, wanted):
+            option = f"--{flag}" if wanted is True else f"--{flag} {shlex.quote(str(wanted))}"
+            _LOG.warning("--sglang-%s does not reach the rollout hosts: start SGLang with %s", flag, option)
+    if host.get(_DETERMINISTIC) and not flags.get(f"sglang_{_DETERMINISTIC}", True):
+        _LOG.warning(
+            "a rollout host is deterministic and the trainer sends no seeds, so a prompt's samples will be equal: "
+            "add --sglang-enable-deterministic-inference"
+        )
 
 
 def _warn_of_stale_base(args: Any) -> None:

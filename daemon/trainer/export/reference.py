@@ -68,9 +68,8 @@ class Reference:
         self.directory = directory.resolve()
         base = read_base(self.directory, everything=True)
         self.files = dict(base.files)
-        self._warnings = [f"the version lacks {counted(list(base.left_out), 'file')} of {self.directory}"] * bool(
-            base.left_out
-        )
+        left_out = list(base.left_out)
+        self._warnings = [f"the version lacks {counted(left_out, 'file')} of {self.directory}"] if left_out else []
         self._stored = stored_in(dict.fromkeys(base.paths.values()))
         self._carried: dict[str, Raw] = {}
         try:
@@ -93,6 +92,7 @@ class Reference:
         plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
         self._dtype = main_dtype(plain) or "BF16"
         self.served: Known = {**plain, **{name: (self._dtype, shape) for name, shape in found.shapes.items()}}
+        self._cast = replace(choose_cast("auto", (), self.served), dtype=self._dtype, is_exact=True)
         self._heads = frozenset(filter(_HEAD.fullmatch, plain if ties_head(self._config) else ()))
         self._optional = [name for name in self.served if self._is_optional(name)]
         absent = {*self._optional, *self._heads}
@@ -108,7 +108,7 @@ class Reference:
                 f"dtype={dtype!r} contradicts {self.directory}, whose unquantized tensors are {self._dtype}",
                 remedy="leave the dtype out",
             )
-        cast = replace(choose_cast("auto", keep, self.served), dtype=self._dtype, is_exact=True)
+        cast = replace(self._cast, keep=(keep,) if isinstance(keep, str) else tuple(keep))
         if kept := [name for pattern in cast.keep for name in fnmatch.filter(self._weights, pattern)]:
             raise BadInputError(
                 f"keep exempts {counted(kept)} that {self.directory} quantizes",

@@ -7,7 +7,6 @@ that checkpoint and the weights, and a restarted trainer finds the same one.
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -74,8 +73,10 @@ class Quantizer:
 
     def factors(self, name: str, peaks: torch.Tensor) -> Any:
         """Return the `Format.factors` of a weight's blocks. Raises BadTensorError for values that it cannot hold."""
-        with _naming(name):
+        try:
             return self.weights[name].format.factors(peaks, self._global_gain(name))
+        except ArithmeticError as error:
+            raise BadTensorError(f"tensor {name!r} {error}", remedy="check whether the training has diverged") from None
 
     def values(self, name: str, part: Any, box: Box, factors: Any) -> Any:
         """Return the stored values of a part of a weight."""
@@ -84,12 +85,11 @@ class Quantizer:
     def small_tensors(self, name: str, *, is_fitted: bool = True) -> dict[str, torch.Tensor]:
         """Return a weight's tensors other than its values and block scales, with or without the fitted global scale."""
         weight = self.weights[name]
+        scale = weight.global_scale
         if (tensors := weight.memo.get("tensors")) is None:  # a large model has 100,000 of them
-            tensors = weight.memo["tensors"] = {key: as_torch(each) for key, each in weight.constants.items()}
-            if (scale := weight.global_scale) is not None:
-                value = torch.full(scale.shape, scale.value, dtype=torch.float32, device="cpu")
-                tensors = weight.memo["tensors"] = {scale.name: value, **tensors}
-        if is_fitted and (scale := weight.global_scale) and (exponent := self._exponent(scale.family)):
+            own = {scale.name: torch.full(scale.shape, scale.value, dtype=torch.float32, device="cpu")} if scale else {}
+            tensors = weight.memo["tensors"] = own | {key: as_torch(each) for key, each in weight.constants.items()}
+        if is_fitted and scale and (exponent := self._exponent(scale.family)):
             return {**tensors, scale.name: tensors[scale.name] * 2.0 ** (-exponent if scale.divides else exponent)}
         return dict(tensors)
 
@@ -169,11 +169,3 @@ class Quantizer:
             for key, each in ((weight.values, values), (weight.scales, scales)):
                 yield key, torch.stack(each).view(specs[key].shape) if weight.stacked else each[0]
             yield from self.small_tensors(name).items()
-
-
-@contextlib.contextmanager
-def _naming(name: str) -> Iterator[None]:
-    try:
-        yield
-    except ArithmeticError as error:
-        raise BadTensorError(f"tensor {name!r} {error}", remedy="check whether the training has diverged") from None
