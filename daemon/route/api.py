@@ -215,16 +215,18 @@ class FleetApi:
         return (await self.fan_out.command(request)).response()
 
     async def _check_weights(self, request: web.Request) -> web.Response:
-        """One engine with other weights fails the check. To pass, most of those with a snapshot must confirm it."""
+        """Pass if most gateways with a snapshot confirm it. A bad export fails on all, and two outvote a liar."""
         listed = {name for name, each in self._gateways().items() if each.listed}
         replies = await self.fan_out.long_command(request)
-        if failed := {name: each for name, each in replies.refused.items() if each.status == _CHECK_FAILED}:
-            _log.warning("weights check failed", gateways=sorted(failed)[:10], passed=len(replies.accepted))
-            return replies.response(failed[min(failed)])
-        if not replies.accepted:  # a gateway of 0.3.0 blocks the route, which says nothing about the others
-            return replies.response(next((each for each in replies.refused.values() if each.status != 403), None))
+        failed = {name: each for name, each in replies.refused.items() if each.status == _CHECK_FAILED}
         unable = {name for name, each in replies.refused.items() if each.status not in (403, 409)} | replies.silent
-        passed, missing = len(replies.accepted), len(unable & listed)
+        passed, missing = len(replies.accepted), len((unable & listed) | failed.keys())
+        if failed:
+            _log.warning("weights check failed", gateways=sorted(failed)[:10], passed=passed)
+            if missing >= passed:
+                return replies.response(failed[min(failed)])
+        if not passed:  # a gateway of 0.3.0 blocks the route, which says nothing about the others
+            return replies.response(next((each for each in replies.refused.values() if each.status != 403), None))
         if missing >= passed:
             raise NoGatewayError(f"only {passed} of {passed + missing} gateways could check their weights")
         body = {"success": True, "message": f"confirmed by {passed} of {passed + missing} gateways"}

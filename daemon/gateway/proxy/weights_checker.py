@@ -161,10 +161,9 @@ class WeightsChecker:
         found = _by_name(reply.checksums for reply in replies)
         if changed := [name for name in names if found.get(name) != snapshot.checksums[name]]:
             exact = ", and the comparison allows no quantization error" if call.allow_quant_error else ""
-            differences = counted(changed) + exact
-            raise WeightsCheckFailedError(
-                f"version {version} differs from the snapshot of version {snapshot.version} in {differences}"
-            )
+            why = f"version {version} differs from the snapshot of version {snapshot.version} in {counted(changed)}"
+            self._verifier.withdraw(why)  # the other hosts may outvote this one, whose fault it then is
+            raise WeightsCheckFailedError(why + exact)
         return f"{len(names)} tensors of version {version} equal the snapshot of version {snapshot.version}"
 
 

@@ -112,6 +112,8 @@ async def test_an_export_that_changes_a_tensor_fails_unless_that_is_skipped(flee
     await fleet.publish(weights(1) | {"experts": weights(2)["experts"]})
     status, message = problem(await fleet.check("compare", allow_quant_error=True))
     assert (status, "1 tensor (experts.weight), and the comparison allows no" in message) == (422, True)
+    for each in fleet.hosts:
+        await each.gateway.until(lambda status: len(status.moves) == 3 and status.moves[-1].method == "full")
     await fleet.begin()
     await fleet.publish(weights(1))
     assert (await fleet.check("compare", skip_tensor_list=["expert"])).status == 200
@@ -128,6 +130,17 @@ async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     assert problem(await fleet.check("compare")) == (status, message), "the engine has been repaired meanwhile"
     assert (await fleet.router.ask("/pull_weights", {"target_version": 0})).status == 200
     assert (await fleet.check("compare")).status == 409, "the verdict does not outlast an update"
+
+
+async def test_one_host_cannot_fail_a_check_that_most_confirm(fleet):
+    await fleet.join()
+    fleet.hosts[1].engine.workers[1].model.experts.weight[2, 11, 15] += 1
+    await fleet.begin()
+    assert (await fleet.router.ask("/pull_weights", {"target_version": 0})).status == 200
+    answer = await fleet.check("compare")
+    assert (answer.status, "confirmed by 2 of 3 gateways" in answer.json()["message"]) == (200, True)
+    await fleet.hosts[1].gateway.until(lambda status: len(status.moves) == 2)
+    assert fleet.hosts[1].engine.workers[1].model.bits() == Model(1, weights(1)).bits()
 
 
 async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet):

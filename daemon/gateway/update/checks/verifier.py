@@ -127,6 +127,10 @@ class Verifier:
             except _FAILURES as error:
                 raise EngineUnavailableError(f"cannot take checksums: {error}") from None
 
+    def withdraw(self, why: str) -> None:
+        """Stop serving until the engine has reloaded, for a difference that a pass cannot see."""
+        self._gate.dispatch(Compared("files", why))
+
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
         self.schedule.abandon()
         if self._uses_sums(follower):
