@@ -12,6 +12,7 @@ from daemon.single import until
 from daemon.gateway import host
 from patchswarm.daemon.gateway.core.events import Diagnosed, Held
 from patchswarm.daemon.gateway.core.state import Pause
+from patchswarm.daemon.gateway.drivers.limits import STALL_S
 from patchswarm.daemon.gateway.update.checks import engine_health
 
 COMPLETE = "/v1/completions"
@@ -54,6 +55,12 @@ async def engine(request):
         yield running
 
 
+@pytest.fixture(autouse=True)
+def _frequent_probes(monkeypatch):
+    """A short stall limit would do that too, but a stall of the test's process would then be the fault that stays."""
+    monkeypatch.setattr(engine_health, "_PROBES", STALL_S / 0.05)
+
+
 @pytest.fixture
 async def gateway(open_gateway, node, engine):
     await node.commit(1)
@@ -71,10 +78,11 @@ async def hold_request(gateway, engine):
 
 async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gateway, engine):
     request = await hold_request(gateway, engine)
-    engine.ills.health, gateway.updater.limits.stall_s = 503, 0.5
-    gateway.updater.health.suspect()  # the next regular probe was timed by the longer limit
+    engine.ills.health = 503
     await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
+    gateway.updater.limits.stall_s = 0.5  # running requests end after a share of it
     assert (await request).json()["error"]["type"] == "EngineUnavailable"
+    gateway.updater.limits.stall_s = STALL_S
     assert (await gateway.ask("/health?held=ok")).status == 503
     engine.ills.health = 200
     await engine.allow(None)
@@ -82,10 +90,7 @@ async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gate
     assert (await gateway.generate(COMPLETE)).status == 200
 
 
-async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, stall_timeout_s=1.0)
-    await gateway.at(1)
+async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(gateway, engine):
     engine.ills.health = 503
     if engine.kind == "sglang":
         await asyncio.sleep(0.25)
@@ -101,7 +106,7 @@ async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(open_g
 async def test_an_engine_that_fails_every_request_is_out_from_the_first_and_still_updated(
     gateway, node, engine, health, stream
 ):
-    engine.ills.health, engine.ills.requests, gateway.updater.limits.stall_s = health, 500, 2.0
+    engine.ills.health, engine.ills.requests = health, 500
     first = await gateway.generate(COMPLETE, stream=stream)
     assert first.status == (200 if stream else 503)
     (fault,) = (await gateway.until(lambda status: status.faults)).faults
