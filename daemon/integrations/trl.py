@@ -36,7 +36,7 @@ class PatchswarmCallback:
         label: The versions' label, in which {step} is replaced.
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
-        fp8_power_of_two: See `Publisher.publish_model`. Needs `every_steps`, and `fp8_block` or `quantize_like`.
+        fp8_power_of_two: See `Publisher.publish_model`. Needs `fp8_block`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
 
@@ -65,8 +65,9 @@ class PatchswarmCallback:
                 "fp8_block needs every_steps: saved checkpoints are not quantized",
                 remedy="pass every_steps, or use quantize_like",
             )
-        if fp8_power_of_two and (every_steps is None or (fp8_block is None and quantize_like is None)):
-            raise BadInputError("fp8_power_of_two needs fp8_block or quantize_like, and every_steps")
+        if fp8_power_of_two and fp8_block is None:
+            remedy = "pass fp8_block=128 too" if quantize_like is None else "leave it out, as quantize_like implies it"
+            raise BadInputError("fp8_power_of_two needs fp8_block", remedy=remedy)
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):

@@ -32,7 +32,7 @@ class Cause(enum.Enum):
     )
     ROUNDED = (
         "The engine requantizes these FP8 layers to power-of-two scales.",
-        "Publish power-of-two FP8 scales (fp8_power_of_two=True), or start the engine with {0.rounding_flags}.",
+        "Publish power-of-two FP8 scales (quantize_like, fp8_power_of_two), or give the engine {0.rounding_flags}.",
     )
     FUSED_SCALES = (
         "The engine requantizes a fused FP8 layer to the largest of its per-tensor scales.",

@@ -64,10 +64,10 @@ class ModelExporter:
             self._tokenizer = self._carried = self._choice = self._fp8_base = None
         return self._base[1]
 
-    def reference(self, name: str | os.PathLike[str], *, power_of_two: bool = False) -> Reference:
+    def reference(self, name: str | os.PathLike[str]) -> Reference:
         """Return the checkpoint that `quantize_like` names, which is read once. Raises BadInputError."""
-        if self._reference is None or self._reference[0] != (name, power_of_two):
-            self._reference = (name, power_of_two), open_reference(name, power_of_two=power_of_two)
+        if self._reference is None or self._reference[0] != name:
+            self._reference = name, open_reference(name)
         return self._reference[1]
 
     def export(
@@ -97,8 +97,9 @@ class ModelExporter:
         pretrained = adapter is None and _is_pretrained(model)
         if quantize_like is not None and adapter is not None:
             raise BadInputError("quantize_like cannot quantize an adapter", remedy="publish the merged model")
-        if fp8_power_of_two and fp8_block is None and quantize_like is None:
-            raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
+        if fp8_power_of_two and fp8_block is None:
+            remedy = "pass fp8_block=128 too" if quantize_like is None else "leave it out, as quantize_like implies it"
+            raise BadInputError("fp8_power_of_two needs fp8_block", remedy=remedy)
         if fp8_block is not None and not pretrained and (model is not None or side_files.CONFIG not in base.files):
             raise BadInputError(
                 "fp8_block needs a transformers model without adapters, or a mapping and side_files with a config.json",
@@ -115,7 +116,7 @@ class ModelExporter:
             state, aliases = _without_ties(model, adapters.merged_state(model, state) if merged else state)
         _check_values(state)
         if quantize_like is not None:
-            reference = self.reference(quantize_like, power_of_two=fp8_power_of_two)
+            reference = self.reference(quantize_like)
             state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
             cast = reference.cast(dtype, keep)
             export = _planned(model if pretrained else None, state, "auto", keep, reference.served, cast=cast)
@@ -247,7 +248,7 @@ class ModelExporter:
         return [] if ours == theirs else [f"{problem}: start engines with the new tokenizer"]
 
 
-def open_reference(name: str | os.PathLike[str], *, power_of_two: bool = False) -> Reference:
+def open_reference(name: str | os.PathLike[str]) -> Reference:
     """Read the checkpoint that `quantize_like` names. Raises BadInputError, also if torch is not installed."""
     try:
         from .reference import Reference
@@ -255,7 +256,7 @@ def open_reference(name: str | os.PathLike[str], *, power_of_two: bool = False) 
         raise BadInputError(
             f"quantizing needs {error.name}", remedy="install patchswarm[quantize] where the weights are published"
         ) from None
-    return Reference(name, power_of_two=power_of_two)
+    return Reference(name)
 
 
 def _file_warnings(base: Base, files: Mapping[str, bytes]) -> list[str]:

@@ -21,7 +21,6 @@ from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
-from ..quantization.block_fp8 import BlockFp8
 from ..quantization.quantizer import Quantizer
 from ..quantization.rearrangement import expert_parts, rearranged
 from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
@@ -32,7 +31,7 @@ from . import chat_templates
 from .base import read_base
 from .layers import ENCODER, is_draft
 from .precision import choose_cast, is_auto, main_dtype
-from .side_files import CONFIG, edited_config, local_copy
+from .side_files import CONFIG, local_copy
 
 _MODELOPT: Final = "hf_quant_config.json"
 _HEAD: Final = re.compile(r"(.+\.)?lm_head\.weight")
@@ -49,7 +48,6 @@ class Reference:
 
     Args:
         name: Its directory, or the ID of a cached Hugging Face model.
-        power_of_two: Make the scales of block FP8 powers of two, even if the checkpoint's are not.
 
     Attributes:
         served: The dtype and shape of each tensor that a trainer supplies, before quantization.
@@ -59,7 +57,7 @@ class Reference:
     CONFIGS: Final = frozenset({CONFIG, _MODELOPT})
     """The files that describe the format, which are always the reference's."""
 
-    def __init__(self, name: str | os.PathLike[str], *, power_of_two: bool = False) -> None:
+    def __init__(self, name: str | os.PathLike[str]) -> None:
         if (directory := local_copy(str(name)) if str(name) else None) is None:
             raise BadInputError(
                 f"cannot quantize like {str(name)!r}: there is no such directory or downloaded model",
@@ -74,7 +72,7 @@ class Reference:
         self._carried: dict[str, Raw] = {}
         try:
             self._config, scheme = self._settings()
-            found = Recognition(self._stored, scheme, power_of_two=power_of_two)
+            found = Recognition(self._stored, scheme)
         except UnknownFormatError as error:
             raise UnknownFormatError(f"cannot quantize like {self.directory}: {error.detail}") from None
         except (ValueError, TypeError, AttributeError) as error:
@@ -82,11 +80,8 @@ class Reference:
                 f"cannot quantize like {self.directory}: its {CONFIG} is not valid: {error}", remedy="correct the file"
             ) from None
         self._weights = found.weights
-        self._check_weights(power_of_two=power_of_two)
-        if power_of_two and scheme["quant_method"] == "fp8":
-            self.files[CONFIG] = edited_config(
-                self.files[CONFIG], None, quantization_config=scheme | {"scale_fmt": "ue8m0"}
-            )
+        if not self._weights:
+            raise UnknownFormatError(f"cannot quantize like {self.directory}: it has no quantized weight")
         self._storing = {name: list(each.specs(found.shapes[name])) for name, each in found.weights.items()}
         quantized = {key for keys in self._storing.values() for key in keys}
         plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
@@ -198,14 +193,6 @@ class Reference:
             )
         is_modelopt = _MODELOPT in self.files or "quant_algo" in (scheme or ())
         return config, {"quant_method": "modelopt" if is_modelopt else "an unnamed method", **(scheme or {})}
-
-    def _check_weights(self, *, power_of_two: bool) -> None:
-        if not self._weights:
-            raise UnknownFormatError(f"cannot quantize like {self.directory}: it has no quantized weight")
-        if power_of_two and not any(isinstance(each.format, BlockFp8) for each in self._weights.values()):
-            raise BadInputError(
-                f"fp8_power_of_two needs block FP8, which {self.directory} lacks", remedy="leave it out"
-            )
 
     def _is_optional(self, name: str) -> bool:
         return is_draft(name, self._config) or any(each.search(name) for each in (ENCODER, _PROJECTOR, _UNTRAINED))

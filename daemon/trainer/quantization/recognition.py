@@ -62,17 +62,15 @@ class Recognition:
     Args:
         tensors: The checkpoint's tensors.
         scheme: Its `quantization_config`.
-        power_of_two: Make the scales of block FP8 powers of two, even if the checkpoint's are not.
 
     Attributes:
         weights: Each quantized weight, by the name that it has in an unquantized checkpoint.
         shapes: The shape that it has there.
     """
 
-    def __init__(self, tensors: Mapping[str, Stored], scheme: Mapping[str, Any], *, power_of_two: bool) -> None:
+    def __init__(self, tensors: Mapping[str, Stored], scheme: Mapping[str, Any]) -> None:
         _check_scheme(scheme)
         self._tensors, self._scheme = tensors, scheme
-        self._power_of_two = True if power_of_two or scheme.get("scale_fmt") == "ue8m0" else None
         self._int4: float | None = None
         self._families: dict[tuple[str, object], int] = {}
         self._row_groups = cache(RowGroups)
@@ -176,8 +174,8 @@ class Recognition:
         if values.dtype == FP8 and scales.dtype in (*FLOAT_BYTES, "F8_E8M0") and len(values.shape) >= 2:
             for side in _block_sides(self._scheme):
                 if (*values.shape[:-2], *Box.whole(values.shape[-2:]).blocks((side, side)).shape) == scales.shape:
-                    is_rounded = scales.dtype == "F8_E8M0" or self._has_powers_of_two(scales_name)
-                    return BlockFp8(side, is_rounded, scales.dtype)
+                    # DeepGEMM requantizes a layer with other scales, so that every step would reload it.
+                    return BlockFp8(side, power_of_two=True, scales_dtype=scales.dtype)
         count = math.prod(scales.shape)
         unit = "tensor" if count == 1 else "channel" if count == values.shape[0] else "unknown block"
         raise UnknownFormatError(f"tensor {values_name!r} is {values} with one scale per {unit} ({scales})")
@@ -205,11 +203,6 @@ class Recognition:
             pairs = np.frombuffer(self._sample(values_name).data, np.uint8)
             self._int4 = 7.0 if (pairs & 0x0F).all() and (pairs >> 4).all() else 7.5
         return self._int4
-
-    def _has_powers_of_two(self, scales_name: str) -> bool:
-        if self._power_of_two is None:
-            self._power_of_two = bool((as_torch(self._sample(scales_name)).float().frexp().mantissa == 0.5).all())
-        return self._power_of_two
 
     def _sample(self, name: str) -> Raw:
         return read({name: self._tensors[name]}, _SAMPLE_BYTES)[name]

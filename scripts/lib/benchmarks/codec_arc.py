@@ -39,7 +39,7 @@ GROUP = 4
 NEW_TOKENS = 8
 WARM_UP_STEPS = 24
 """Steps taken before any is measured. Adam's first steps move every weight by the whole learning rate."""
-QUANTIZED = ("fp8", "fp8_ue8m0", "mxfp8", "nvfp4", "mxfp4", "int4")
+QUANTIZED = ("fp8", "mxfp8", "nvfp4", "mxfp4", "int4")
 """The formats of `quantized_checkpoints` that `quantize_like` is given."""
 RECOMPUTED = "nvfp4_recomputed"
 """NVFP4 with global scales from each step's peaks, as miles exports it."""

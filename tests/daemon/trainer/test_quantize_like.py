@@ -227,12 +227,15 @@ def test_a_global_scale_that_is_far_too_large_shrinks(publisher, head, model, se
     assert (read_dequantized(head.path(), "nvfp4")[f"{OUTPUT}.weight"] - weight).norm() < 0.1 * weight.norm()
 
 
-def test_scales_of_block_fp8_can_become_powers_of_two(publisher, head, model, served):
-    publisher.publish_model(model, quantize_like=served("fp8"), fp8_power_of_two=True)
-    assert read_tensors(head.path())[f"{QUERY}.weight_scale_inv"].frexp().mantissa == 0.5
-    assert json.loads((head.path() / "config.json").read_text())["quantization_config"]["scale_fmt"] == "ue8m0"
-    with pytest.raises(BadInputError, match="fp8_power_of_two needs block FP8"):
-        publisher.publish_model(model, quantize_like=served("int4"), fp8_power_of_two=True)
+@pytest.mark.parametrize(("name", "key"), [("fp8", "weight_scale_inv"), ("fp8_compressed", "weight_scale")])
+def test_scales_of_block_fp8_become_powers_of_two(publisher, head, model, served, name, key):
+    reference = served(name)
+    publisher.publish_model(model, quantize_like=reference)
+    before, after = (read_tensors(each)[f"{QUERY}.{key}"].float() for each in (reference, head.path()))
+    assert before.frexp().mantissa != 0.5 == after.frexp().mantissa
+    assert 0.96 <= after / before < 2
+    with pytest.raises(BadInputError, match="quantize_like implies it"):
+        publisher.publish_model(model, quantize_like=reference, fp8_power_of_two=True)
 
 
 @pytest.mark.parametrize("source", ["model", "folder"])
