@@ -31,7 +31,7 @@ from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.formula import Derivation
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
-from .placement.parameter_patcher import Elements, WeightMap, branching, write_all
+from .placement.parameter_patcher import Elements, WeightMap, write_all
 from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
@@ -89,8 +89,8 @@ class _Staged:
     refresh: Callable[[], None]
     relative: RelativeMap | str
     """The worker's `_relative` after the commit."""
-    branches: bool
-    """Whether a module is reloaded because its formula does not cover its new scales. A calibration must follow."""
+    branches: list[Derivation]
+    """Their modules are reloaded, because their formulas do not cover the new scales. A calibration must follow."""
     movement: Movement | None = None
     """Only a relative delta has this and the proof below."""
     mismatched: tuple[str, ...] = ()
@@ -466,7 +466,7 @@ class Worker(ABC):
         """Return why a delta's tensors cannot be reloaded without files, or ""."""
         reloaded = staged.reloaded
         if staged.branches:
-            return "the engine treats the new global scales in another way, so the workers must calibrate again"
+            return "the engine treats the new scales in another way, so the workers must calibrate again"
         if reloaded and not self.reloads_parts():
             return f"the engine reloads {min(reloaded)!r} only from a whole checkpoint"
         absent = reloaded - self._prepared().kept_names
@@ -482,16 +482,14 @@ class Worker(ABC):
         relative: RelativeMap | str,
     ) -> _Staged:
         changed = frozenset(delta)
-        branches = branching(weights.derivations(changed), writes)
+        branches = weights.branching(changed, writes)
         reloaded = weights.to_reload(delta, branches)
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
         derivations = [each for each in weights.derivations(changed | reloaded) if each not in branches]
         refresh = self.plan_refresh()
-        return _Staged(
-            writes, sample, derivations, reloaded, changed, uncompared, kinds, refresh, relative, bool(branches)
-        )
+        return _Staged(writes, sample, derivations, reloaded, changed, uncompared, kinds, refresh, relative, branches)
 
     def _prepared(self) -> RelativeMap:
         if isinstance(self._relative, str):
@@ -553,7 +551,7 @@ class Worker(ABC):
         if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (command.check and not path):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
         if staged.branches and not (command.reload and path):
-            raise UpdateRefusedError("this delta's new global scales need a reload from the version's files")
+            raise UpdateRefusedError("this delta's new scales need a reload from the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
         stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
         self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
@@ -601,6 +599,7 @@ class Worker(ABC):
                 path, resample = staged.relative.kept.folder, staged.relative.fed.sample
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
+            weights.follow_gains(staged.branches, self.open(path))
             sample = resample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()

@@ -30,8 +30,10 @@ def expectations(case):
         return expected | {"reloaded": [pytest.approx(0.93, abs=0.01)] * 2}, "quantizes these weights while it loads"
     if case.format == "fp8_tensor":
         return expected | {"reloaded": [pytest.approx(0.84, abs=0.01)] * 2}, "Publish block scales"
-    if (case.format, case.experts) == ("nvfp4", "MARLIN"):  # vLLM rescales the block scales by the largest of them
-        return expected | {"reloaded": [pytest.approx(0.79, abs=0.01)] * 2}, "The kernel transforms these values"
+    if case.format == "nvfp4_headroom":  # in version 2, vLLM multiplies two layers' block scales by another factor
+        return expected | {"reloaded": [pytest.approx(0.03, abs=0.01), 0], "unchecked": 0}, None
+    if case.format == "fp8_mixed":  # the first layer's `kv_b_proj` is patched beside a reload
+        return expected | {"reloaded": [pytest.approx(0.62, abs=0.01)] * 2}, "Publish power-of-two FP8 scales"
     if case.engine == "sglang" and case.format in {"nvfp4", "nvfp4_recomputed", "nvfp4_unshared"}:
         # Gate and up load their input scales over each other.
         return expected | {"reloaded": [0, 0], "unchecked": 16}, "keep them the same"
@@ -39,9 +41,8 @@ def expectations(case):
         return expected | {"reloaded": [pytest.approx(0.34, abs=0.01)] * 2, "unchecked": 24}, "keep them the same"
     if case.format == "int4":  # the dense layers' `weight_shape`
         return expected | {"reloaded": [0, 0], "unchecked": 8, "scales_changed": True}, None
-    if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`
-        moved = [f"model.layers.{layer}.self_attn.w_scale" for layer in (0, 1)]
-        return expected | {"reloaded": [pytest.approx(0.12, abs=0.01)] * 2, "unchecked": 4, "moved": moved}, "kv_b_proj"
+    if (case.engine, case.family, case.gpu) == ("sglang", "deepseek_v3", "mi300"):  # a full reload replaces these
+        expected["moved"] = [f"model.layers.{layer}.self_attn.w_scale" for layer in (0, 1)]
     if case.requantizes:
         return expected | {"reloaded": [pytest.approx(0.87, abs=0.01)] * 2}, "Publish power-of-two FP8 scales"
     return expected | {"reloaded": [0, 0], "unchecked": 0, "scales_changed": "bf16" not in case.format}, None

@@ -16,6 +16,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from .gains import Gain
 from .tracing import Placement, as_integers, storage_id
 
 MAX_BYTES: Final = 1 << 16
@@ -132,6 +133,8 @@ class Derivation:
     loaded: dict[str, torch.Tensor]
     """The inputs that the loader fills by plain copies. The others are read from the module."""
     placements: list[Placement]
+    gains: list[Gain] = field(default_factory=list)
+    """The formula was recorded with gains of 1."""
     _others: dict[str, torch.Tensor | None] = field(default_factory=dict)
     """The other inputs as they were last read, or None for those that the module does not keep."""
 
@@ -176,7 +179,10 @@ class Derivation:
         with torch.inference_mode():
             ones = torch.ones((), device=_HOST)  # what engines assume for a scale that a checkpoint lacks
             inputs = {**self._others, **loaded}
-            return self.formula({name: ones if each is None else each for name, each in inputs.items()})
+            outputs = self.formula({name: ones if each is None else each for name, each in inputs.items()})
+            for gain in self.gains:
+                outputs = outputs and outputs | {name: outputs[name] / gain.value for name in gain.divided}
+            return outputs
 
     def _pairs(self, loaded: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
         for name in self.formula.inputs.keys() - loaded.keys():

@@ -25,7 +25,8 @@ from ..checkpoint import Format, formats_of
 from ..plugin_protocol import ReloadCause
 from ..slices import breathe
 from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes, runs_triton
-from .formula import Derivation, Formula
+from .formula import Derivation
+from .gains import Gain, field_with
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
@@ -57,6 +58,8 @@ class _Findings:
     """Modules that the engine requantizes, because their scales are no powers of two."""
     underived: set[str] = dataclasses.field(default_factory=set)
     """Modules whose formula does not give the tensors that they hold."""
+    refreshable: set[torch.nn.Module] = dataclasses.field(default_factory=set)
+    """Modules from which the loader derives only tensors that the worker can rebuild."""
 
 
 class Layout:
@@ -80,6 +83,8 @@ class Layout:
         """Unquantized matrices that `calibrate` found different. The engine transforms them, or never loaded them."""
         self.starved: set[str] = set()
         """Unprobed modules whose probe may work later, because one has run out of memory."""
+        self.refreshed: set[torch.nn.Module] = set()
+        """The modules with direct tensors from which the loader derives others. The worker must rebuild those."""
         self._model, self._repacker = model, repacker
         self._modules = defaultdict(torch.nn.Module, model.named_modules())  # a model may make up parameter names
         self._layout = formats_of(checkpoint)
@@ -145,13 +150,16 @@ class Layout:
         Returns the matrices and per-tensor scales that were direct before and differ now, which means that the load
         failed. Quantized matrices are exempt, because whether an engine requantizes them can depend on their values.
         """
+        self._fit_gains(self._derivations.values(), checkpoint)
         if failed := self._unloaded_scales(checkpoint):
             return failed
         found = self._compare(checkpoint)
         if failed := [name for name in found.unequal if name in self.direct]:
             return failed
         if self._learn(found.differing | found.ambiguous):
+            self._fit_gains(self._derivations.values(), checkpoint)
             found = self._compare(checkpoint)
+        found.refreshable.update(self._repacker.refreshable(self._model) if self._repacker else ())
         self.unequal = found.unequal
         self._requantized |= set(filter(self._is_quantized, found.differing - self._repackings.keys()))
         self._found, self.rounded_scales = found, found.rounded
@@ -163,6 +171,11 @@ class Layout:
     def derivations(self, changed: Collection[str]) -> list[Derivation]:
         """Return the derivations that must be written after a delta has changed these tensors."""
         return [each for each in self._deriving if any(map(changed.__contains__, each.tensors))]
+
+    def follow_gains(self, reloaded: Iterable[Derivation], checkpoint: Checkpoint) -> None:
+        """Adapt the placements to the gains of some modules that were just reloaded. `calibrate` must follow."""
+        if self._fit_gains(reloaded, checkpoint):
+            self._classify()
 
     def underived(self, begin: int, end: int, total: int) -> set[str]:
         """Check the derivations that belong to one slice of a pass. Return a tensor of each that does not hold."""
@@ -283,18 +296,25 @@ class Layout:
             self._repackings[name] = learned[kind]
             copies = {parameter: self._placements.pop(parameter, []) for parameter in self._parameters[name]}
             if learned[kind].formula:
-                self._derive(name, learned[kind].formula, copies)
+                self._derive(name, learned[kind], copies)
             for parameter, copied in copies.items():
                 attribute = parameter.rpartition(".")[2]
                 moves = learned[kind].moves.get(attribute, [])
-                if copied and moves:
+                if copied and moves and (name in self._derivations or attribute not in learned[kind].gains):
                     with contextlib.suppress(IrregularError):
                         self._placements[parameter] = self._move(copied, moves, self._as_loaded[name][attribute], held)
         return not wanted.isdisjoint(self._repackings)
 
-    def _derive(self, module: str, formula: Formula, copies: Mapping[str, list[Placement]]) -> None:
+    def _derive(self, module: str, repacking: Repacking, copies: Mapping[str, list[Placement]]) -> None:
         """Place a module's per-tensor scales in host memory, from where a formula takes them."""
-        loaded, placements = {}, []
+        formula, loaded, placements, gains = repacking.formula, {}, [], []
+        assert formula is not None
+        for name, divided in repacking.gains.items():
+            parameter, (move,) = f"{module}.{name}", repacking.moves[name]
+            copied = copies.get(parameter)
+            if not copied or any(self._layout[each.tensor][0] != torch.float8_e4m3fn for each in copied):
+                return
+            gains.append(Gain(self._modules[module], move.attribute, parameter, copied, divided))
         for name in formula.inputs:
             parameter, meta = f"{module}.{name}", self._as_loaded[module][name]
             copied = copies.get(parameter, [])
@@ -309,7 +329,19 @@ class Layout:
                 self._placements[parameter] = [dataclasses.replace(each, parameter=on_host) for each in copied]
                 placements += self._placements[parameter]
         if loaded:
-            self._derivations[module] = Derivation(self._modules[module], formula, loaded, placements)
+            self._derivations[module] = Derivation(self._modules[module], formula, loaded, placements, gains)
+
+    def _fit_gains(self, derivations: Iterable[Derivation], checkpoint: Checkpoint) -> bool:
+        """Give block scales the form that they have after a load of this checkpoint. Return whether one changed."""
+        is_changed = False
+        for gain in (gain for each in derivations for gain in each.gains):
+            breathe()
+            gain.fit(checkpoint)
+            field, placements = field_with(gain.value), self._placements.get(gain.parameter)
+            if placements and placements[0].field != field:
+                self._placements[gain.parameter] = [dataclasses.replace(each, field=field) for each in placements]
+                is_changed = True
+        return is_changed
 
     def _move(
         self, copied: list[Placement], moves: list[Rearrangement], loaded: torch.Tensor, held: Checkpoint
@@ -363,7 +395,7 @@ class Layout:
             with torch.inference_mode():
                 for name, values in self._scales(derivation, checkpoint).items():
                     derivation.loaded[name].copy_(values)
-            if not derivation.holds():
+            if not derivation.holds() or any(each.witness is None for each in derivation.gains):
                 found.underived.add(module)
         samples: dict[Hashable, tuple[Indices, Indices]] = {}
         for parameter, placements in self._placements.items():
@@ -439,6 +471,11 @@ class Layout:
             self.direct = direct
             self.revision += 1
         self._deriving = [each for each in self._derivations.values() if each.tensors <= direct.keys()]
+        self.refreshed = {
+            self._modules[_module(name)]
+            for name in self.trace.derived
+            if self._modules[_module(name)] in self._found.refreshable and self.trace.sources[name] <= direct.keys()
+        }
         repacked = dict.fromkeys(self._untraced(self._repackings.keys()), Cause.UNTRACED) | repacked
         self.repacked = set(repacked)
         self._reloads = self._group()
@@ -451,18 +488,21 @@ class Layout:
         """Return the tensors that cannot be patched. Of several causes, each gets the one that comes first in a load.
 
         Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
-        So are the scales of one formula.
+        So are the scales of one formula with the block scales of its gains, and the tensors of a refreshable module.
         """
         sources = self.trace.sources
-        computed = self.trace.opaque.union(*map(sources.__getitem__, self.trace.derived))
+        refreshable = {name for name in self._parameters if self._modules[name] in self._found.refreshable}
+        explained = refreshable | self._found.unrounded  # the latter are reloaded whole, and have a remedy
+        derived = (name for name in self.trace.derived if _module(name) not in explained)
+        computed = self.trace.opaque.union(*map(sources.__getitem__, derived))
         scales = {name for name in computed if is_tensor_scale(name, self._layout[name])}
         causes = dict.fromkeys(computed - scales, Cause.LOADER)
         tensors = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
         unfilled = set(map(_module, self.trace.unfilled))
         joint: list[set[str] | frozenset[str]] = [
-            names for module, names in tensors.items() if module not in self._repackings
+            names for module, names in tensors.items() if module not in self._repackings or module in refreshable
         ]
-        joint += [each.tensors for each in self._derivations.values()]
+        joint += [each.tensors.union(*(gain.tensors for gain in each.gains)) for each in self._derivations.values()]
 
         def add(names: Iterable[str], cause: Cause) -> None:
             causes.update({name: cause for name in names if name not in causes})

@@ -7,7 +7,7 @@ takes a few operations per device, however many tensors they belong to.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from typing import Any, Final
@@ -22,6 +22,7 @@ from ..checkpoint import Format, formats_of
 from .device_memory import Memory
 from .devices import Devices
 from .formula import Derivation
+from .gains import outgrown
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import Kind, PlacementTable
@@ -130,7 +131,7 @@ def write_all(writes: Sequence[Elements], *, compare: bool) -> list[str | None]:
     return lost + [write(each) for each in writes if not each.is_plain]
 
 
-def branching(derivations: Sequence[Derivation], writes: Sequence[Elements]) -> list[Derivation]:
+def _off_their_branch(derivations: Sequence[Derivation], writes: Sequence[Elements]) -> list[Derivation]:
     """Return the derivations whose formulas will not cover the scales after some writes. Nothing is written."""
     widths = {scales.itemsize for each in derivations for scales in each.loaded.values()}
     plain = [each for each in writes if each.is_plain and each.values.itemsize in widths]
@@ -325,6 +326,18 @@ class WeightMap(Layout):
             return patcher.translate(delta, delta.body)
         patcher.table.changed_rows(delta)  # the formats are checked before `base` is indexed
         return patcher.translate(delta, _with_old_values(delta, base, self.direct.keys() & delta.formats.keys()))
+
+    def branching(self, changed: Collection[str], writes: Sequence[Elements]) -> list[Derivation]:
+        """Return the derivations whose formulas or gains may not hold after a delta's writes. Nothing is written."""
+        found = _off_their_branch(self.derivations(changed), writes)
+        if owners := {gain: each for each in self._deriving for gain in each.gains}:
+            written = (
+                (each.target.data_ptr() + each.indices.long().numpy(), each.values.numpy())
+                for each in writes
+                if each.values.itemsize == 1 and not each.mask
+            )
+            found += map(owners.__getitem__, outgrown(list(owners), written))
+        return list(dict.fromkeys(found))
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:
         """Return the expected values of a new random sample of elements. Its size does not depend on the model's."""

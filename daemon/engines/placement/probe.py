@@ -24,6 +24,7 @@ import torch
 
 from ..slices import breathe
 from .formula import MAX_BYTES, Formula, Recorder
+from .gains import UNSIGNED_E5M3, field_with
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import Repacker, copy_module, discard, like, process_copy
@@ -43,11 +44,6 @@ _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
 _SIGNED_NIBBLES: Final = bytes(each ^ 0x88 for each in range(256))
 """TRT-LLM's kernels take INT4 in two's complement, and checkpoints offset it by 8."""
-_E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.float8_e4m3fn)
-_UNSIGNED_E5M3: Final = Field(
-    _E4M3.dtype, 0, 8, table=bytes(((_E4M3.half() * 128).view(torch.int16) >> 7 & 255).tolist())
-)
-"""Marlin's form of NVFP4's block scales."""
 _NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
 """torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
 
@@ -62,6 +58,8 @@ class Repacking:
     """Scales that are only moved while they are powers of two. Others make the engine requantize the module."""
     formula: Formula | None = None
     """What the engine computes from all other parameters, if these are only per-tensor scales."""
+    gains: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
+    """The moved parameters that have a `Gain`, with the outputs of the formula that it divides."""
 
 
 class _Values(NamedTuple):
@@ -159,9 +157,26 @@ class _Probe:
             elif _is_wide(parameter.dtype) and self._confirm(found, {name}, {}, constant):
                 moves |= found
                 rounded.add(name)
+            elif [move.field for move in found[name]] == [UNSIGNED_E5M3]:
+                found = {name: [dataclasses.replace(found[name][0], field=field_with(1), _known={})]}
+                moves |= found if self._confirm(found, (), {}, constant) else {}
         while moves and (dependent := self._dependent(moves, rounded, constant)):
             moves = {name: each for name, each in moves.items() if name not in dependent}
-        return Repacking(moves, frozenset(rounded & moves.keys()), self._formula(moves, constant))
+        formula, gains = self._formula(moves, constant), self._gains(moves, constant)
+        if not all(formula and each and each <= formula.outputs.keys() for each in gains.values()):
+            moves, formula, gains = {name: each for name, each in moves.items() if name not in gains}, None, {}
+        return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains)
+
+    def _gains(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> dict[str, frozenset[str]]:
+        """Return the block scales that are held the same when all are halved, with the tensors that change instead."""
+        gains = {}
+        for name in (name for name, each in moves.items() if each[0].field == field_with(1)):
+            halved = _uniform(self._loaded[name], float(_constant(UNSIGNED_E5M3.dtype)) / 2)
+            with contextlib.suppress(IrregularError):  # without a gain, too many words change
+                changed = frozenset(key.attribute for key in self._changes({name: halved}, constant))
+                if moves[name][0].attribute not in changed:
+                    gains[name] = changed
+        return gains
 
     def _formula(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> Formula | None:
         """Record what becomes of the parameters that are not moved. Return None unless it explains all changes."""
@@ -385,7 +400,7 @@ class _Markers:
         if (self._dtype, target) == (torch.float8_e4m3fn, torch.float8_e4m3fnuz):
             return [fnuz]
         kept = [target, self._dtype] if _is_wide(target) else [self._dtype]
-        recoded = [_UNSIGNED_E5M3] if self._dtype == _UNSIGNED_E5M3.dtype else []
+        recoded = [UNSIGNED_E5M3] if self._dtype == UNSIGNED_E5M3.dtype else []
         return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT, fnuz, *recoded]
 
     def _moves(

@@ -6,7 +6,7 @@ import contextlib
 import enum
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -49,6 +49,13 @@ class Repacker(ABC):
     def process(self, module: torch.nn.Module) -> None:
         """Convert a module's loaded parameters, in place, to the layout that its kernels read."""
 
+    def refreshable(self, model: torch.nn.Module) -> Iterable[torch.nn.Module]:  # noqa: ARG002
+        """Return the modules that can be patched although the loader derives tensors from them. Follows a full load.
+
+        The worker must rebuild those tensors after each delta.
+        """
+        return ()
+
     def reloading(
         self,
         idle: Collection[torch.nn.Module],  # noqa: ARG002
@@ -80,7 +87,7 @@ def process_copy(
     scratch = copy_module(module, parameters)
     try:
         # Compiling for the scratch tensors would stop generation for seconds.
-        with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live), _quiet():
+        with torch.no_grad(), torch.compiler.set_stance("force_eager"), Guard(live), _quiet():
             repacker.process(scratch)
     except BaseException:
         discard(scratch, parameters)
@@ -93,6 +100,17 @@ def discard(scratch: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) ->
     for parameter in parameters.values():
         parameter.data = parameter.data.new_empty(0)
     vars(scratch).clear()
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, name: str, replacement: object) -> Iterator[None]:
+    """Replace an attribute of an engine's class or Python module inside the block."""
+    original = vars(owner)[name]
+    setattr(owner, name, replacement)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
 
 
 @contextlib.contextmanager
@@ -148,7 +166,7 @@ def _is_helper(value: object) -> bool:
     return hasattr(value, "__dict__")
 
 
-class _Guard(TorchDispatchMode):
+class Guard(TorchDispatchMode):
     """Raises RuntimeError for a collective operation, and for a write to one of the `live` storages."""
 
     def __init__(self, live: Collection[int]) -> None:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 import torch
 
 from ..checkpoint import MappedCheckpoint
 from ..placement.module_state import fixed_addresses
-from ..placement.repacker import Repacker, like
+from ..placement.repacker import Repacker, like, replaced
 from ..placement.tracing import extent, tensor_format
 from ..worker import UpdateRefusedError
+from . import absorbed
 
 _RECORD: Final = "_patchswarm_as_loaded"
 _CONVERTED: Final = re.compile(r"is_\w+_converted")
@@ -53,6 +54,10 @@ class SglangRepacker(Repacker):
         with set_default_torch_dtype(self._dtype):
             method.process_weights_after_loading(module)
 
+    def refreshable(self, model: torch.nn.Module) -> Iterator[torch.nn.Module]:
+        """Yield MLA's `kv_b_proj` of the layers whose absorbed projections can be rebuilt."""
+        return absorbed.reproduced(model)
+
     def reloading(
         self, idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]
     ) -> contextlib.AbstractContextManager[None]:
@@ -72,7 +77,7 @@ def reading_only(names: Collection[str]) -> contextlib.AbstractContextManager[No
         checkpoint = MappedCheckpoint(source.model_or_path, names)
         return ((name, checkpoint[name]) for name in sorted(checkpoint, key=checkpoint.places.__getitem__))
 
-    return _replaced(DefaultModelLoader, "_get_weights_iterator", tensors)
+    return replaced(DefaultModelLoader, "_get_weights_iterator", tensors)
 
 
 @contextlib.contextmanager
@@ -93,7 +98,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
         busy = [each for each in every(model) if each[0] not in idle]
         waiting = [module for module, _ in busy if module in known and module not in serving]
         data = {each: {name: own.data for name, own in each.named_parameters(recurse=False)} for each in waiting}
-        with _replaced(loader, "_modules_with_quant_method", lambda _: busy):
+        with replaced(loader, "_modules_with_quant_method", lambda _: busy):
             restore(model, device)
         serving.update({module: _unpack(module, data[module]) for module in waiting})
 
@@ -105,12 +110,12 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
                 _move_back(module, serving.pop(module, {}))
 
     def postprocess_all(model: torch.nn.Module, device: torch.device) -> None:
-        with _replaced(loader, "_modules_with_quant_method", in_place):
+        with replaced(loader, "_modules_with_quant_method", in_place):
             postprocess(model, device)
 
     with (
-        _replaced(default, "restore_weights_before_loading", staticmethod(restore_all)),
-        _replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
+        replaced(default, "restore_weights_before_loading", staticmethod(restore_all)),
+        replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
     ):
         yield
 
@@ -162,13 +167,3 @@ def _move_back(module: torch.nn.Module, old: dict[str, torch.Tensor]) -> None:
         if tensor_format(parameter) != tensor_format(data):
             raise RuntimeError(f"the engine did not convert {type(module).__name__}.{name} for its kernels again")
         parameter.data = data.copy_(parameter.data)
-
-
-@contextlib.contextmanager
-def _replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
-    original = vars(owner)[name]
-    setattr(owner, name, replacement)
-    try:
-        yield
-    finally:
-        setattr(owner, name, original)

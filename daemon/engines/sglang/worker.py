@@ -19,6 +19,7 @@ from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
+from . import absorbed
 from .reload import SglangRepacker, reading_only
 from .watchdog import extended
 
@@ -132,13 +133,21 @@ class SglangWorker(Worker):
             success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
         if not success:
             raise UpdateRefusedError(message)
+        if names is not None:  # the loader has derived nothing from the tensors that were patched
+            self.plan_refresh()()
 
     def refresh(self) -> None:
-        """Do nothing: SGLang derives tensors inside `load_weights`, where the trace sees it."""
+        """Do nothing, because SGLang's reload derives its tensors inside `load_weights`."""
 
     def plan_refresh(self) -> Callable[[], None]:
-        """Return `refresh` without the address check of `changing`, because nothing runs that could move a tensor."""
-        return self.refresh
+        """Return a function that rebuilds MLA's absorbed projections. It moves no tensor, so it needs no `changing`."""
+        layers = list(absorbed.attentions(self.model, self._map.refreshed if self._map else set()))
+
+        def refresh() -> None:
+            for each in layers:
+                each.rebuild()
+
+        return refresh
 
 
 class _DraftWorker(SglangWorker):

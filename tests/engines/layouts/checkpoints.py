@@ -20,6 +20,7 @@ FORMATS = {
     "bf16_odd": None,  # kernels pad its experts
     "fp8": _FP8,
     "fp8_rounded": _FP8,
+    "fp8_mixed": _FP8,  # only the first layer's scales are powers of two
     "fp8_tensor": _FP8 | {"weight_block_size": None},
     "fp8_online": None,  # the engine quantizes it
 }
@@ -66,6 +67,11 @@ def _quantize(base, tensors, folder, number_format):
         models.write_variant(shared, folder, stored)
         shutil.rmtree(shared)
         return folder
+    if number_format == "nvfp4_headroom":
+        stored = read_tensors(full := write_quantized(models.write_variant(base, plain, tensors), reference, "nvfp4"))
+        models.write_variant(full, folder, _with_headroom(stored, later=folder.name != "1"))
+        shutil.rmtree(full)
+        return folder
     if not reference.exists() and number_format == "mxfp4_stacked":
         _write(base, reference, _stacked(tensors), _STACKED)
     elif not reference.exists() and number_format == "nvfp4_a16":  # ModelOpt's weight-only form
@@ -73,8 +79,20 @@ def _quantize(base, tensors, folder, number_format):
         scheme = json.loads((full / "config.json").read_text())["quantization_config"] | {"quant_algo": "W4A16_NVFP4"}
         _write(base, reference, {k: v for k, v in read_tensors(full).items() if "input_scale" not in k}, scheme)
     elif not reference.exists():
-        write_quantized(base, reference, number_format)
+        write_quantized(base, reference, number_format.removesuffix("_like"))
     return write_like(models.write_variant(base, plain, tensors), folder, reference)
+
+
+def _with_headroom(stored, *, later):
+    """Leave the largest block scales unused, as a rank's part of a matrix may. Two layers change that in version 2."""
+    factors = {"0.mlp.experts": 8, "0.self_attn.o_proj": 4 if later else 2, "1.self_attn.o_proj": 2 if later else 4}
+    for name in (name for name in stored if name.endswith("weight_scale")):
+        factor = next((factor for module, factor in factors.items() if module in name), 1)
+        scales = stored[name].float() / factor
+        scales[1, :3] = torch.tensor([0, 2**-9, 2**-7]).roll(int(later))  # Marlin's form has no subnormal values
+        stored[name] = scales.to(stored[name].dtype)
+        stored[f"{name}_2"] *= factor
+    return stored
 
 
 def _stacked(tensors):
@@ -96,6 +114,7 @@ def _to_fp8(tensors, number_format):
             continue
         rows = len(tensors[name])  # DeepSeek's `kv_a_proj_with_mqa` ends with half a block
         padded = torch.nn.functional.pad(tensors[name], (0, 0, 0, -rows % 128))
-        values, result[f"{name}_scale_inv"] = quantize(padded, 128, power_of_two="rounded" in number_format)
+        is_rounded = "rounded" in number_format or ("mixed" in number_format and "layers.0." in name)
+        values, result[f"{name}_scale_inv"] = quantize(padded, 128, power_of_two=is_rounded)
         result[name] = values[:rows]
     return result

@@ -82,6 +82,7 @@ def layout(case):
         f"{LAYERS}.quantization.fp8.cutlass_fp8_supported": lambda: True,
         f"{LAYERS}.quantization.fp8.get_platform": lambda: mock.Mock(is_sm90=case.gpu == "h100"),
         f"{LAYERS}.quantization.fp8._is_cpu": False,
+        "sglang.srt.models.deepseek_common.deepseek_weight_loader._is_cuda": case.gpu != "mi300",
         f"{LAYERS}.moe.fused_moe_triton.layer._is_cpu": False,
         f"{LAYERS}.deep_gemm_wrapper.ENABLE_JIT_DEEPGEMM": True,
         f"{LAYERS}.deep_gemm_wrapper.DEEPGEMM_SCALE_UE8M0": case.gpu == "b200",

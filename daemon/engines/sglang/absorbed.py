@@ -1,0 +1,88 @@
+"""Rebuild MLA's absorbed projections, which SGLang derives from `kv_b_proj`, after that was patched in place.
+
+SGLang's own hook computes them on a scratch copy of one attention module. At a load, it gets `kv_b_proj` before the
+post-processing, and here it gets the result of that. So it is used only where it reproduces what a load has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import sys
+from collections.abc import Collection, Iterator
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from ..placement.probe import storages
+from ..placement.repacker import Guard, replaced
+from ..placement.tracing import as_integers
+from ..slices import breathe
+
+_log = logging.getLogger(__name__)
+_LOADER: Final = "sglang.srt.models.deepseek_common.deepseek_weight_loader"
+_OVERWRITTEN: Final = ("w_kc", "w_vc", "w_scale_k", "w_scale_v")
+"""The hook writes into these if they exist."""
+
+
+class Attention(NamedTuple):
+    """One layer's attention, and the model whose hook derives its absorbed projections."""
+
+    model: Any
+    module: Any
+
+    def rebuild(self) -> None:
+        """Bring the absorbed projections up to date, at their addresses."""
+        with torch.inference_mode():
+            for name, value in self._derive().items():
+                if isinstance(value, torch.Tensor):
+                    getattr(self.module, name).copy_(value)
+
+    def is_reproduced(self) -> bool:
+        """Return whether `rebuild` would change nothing."""
+        try:
+            with torch.inference_mode(), Guard(storages(self.module)):
+                derived = self._derive()
+                return bool(derived) and all(_same(each, getattr(self.module, name)) for name, each in derived.items())
+        except Exception as error:  # whatever the hook raises, the layer can still be reloaded
+            _log.info("patchswarm: cannot rebuild MLA's absorbed projections: %s: %s", type(error).__name__, error)
+            return False
+
+    def _derive(self) -> dict[str, Any]:
+        """Run the hook, and return the attributes that it sets."""
+        projection, scratch = self.module.kv_b_proj, copy.copy(self.module)
+        vars(scratch).update(dict.fromkeys(_OVERWRITTEN), _modules={"kv_b_proj": projection})
+        vars(scratch).update(_parameters=dict(scratch._parameters), _buffers=dict(scratch._buffers))  # noqa: SLF001
+        before = dict(vars(scratch))
+        layers = SimpleNamespace(layers=[SimpleNamespace(self_attn=scratch)], start_layer=0, end_layer=1)
+        owner = SimpleNamespace(model=layers, config=self.model.config, quant_config=self.model.quant_config)
+        is_converted = projection.weight.dtype == torch.float8_e4m3fnuz  # the hook would do so again
+        with replaced(sys.modules[_LOADER], "_is_fp8_fnuz", False) if is_converted else contextlib.nullcontext():
+            type(self.model).post_load_weights(owner)
+        return {name: each for name, each in vars(scratch).items() if each is not before.get(name)}
+
+
+def attentions(model: torch.nn.Module, projections: Collection[torch.nn.Module] | None = None) -> Iterator[Attention]:
+    """Yield the layers that have one of these `kv_b_proj`, or any. A model with its own hook may derive more."""
+    hook = getattr(getattr(sys.modules.get(_LOADER), "DeepseekV2WeightLoaderMixin", None), "post_load_weights", None)
+    for owner in model.modules() if hook and projections != set() else ():
+        if getattr(type(owner), "post_load_weights", None) is hook:
+            for module in (getattr(layer, "self_attn", None) for layer in owner.model.layers):  # type: ignore[union-attr]
+                if hasattr(module, "kv_b_proj") and (projections is None or module.kv_b_proj in projections):
+                    yield Attention(owner, module)
+
+
+def reproduced(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
+    """After a full load, yield each `kv_b_proj` whose absorbed projections can be rebuilt."""
+    for each in list(attentions(model)):
+        breathe()
+        if each.is_reproduced():
+            yield each.module.kv_b_proj
+
+
+def _same(new: Any, held: Any) -> bool:
+    if not (isinstance(new, torch.Tensor) and isinstance(held, torch.Tensor)):
+        return type(new) is type(held) and bool(new == held)
+    return new.dtype == held.dtype and torch.equal(as_integers(new), as_integers(held))
