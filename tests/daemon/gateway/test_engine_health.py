@@ -13,7 +13,7 @@ from daemon.gateway import host
 from patchswarm.daemon.gateway.core.events import Diagnosed, Held
 from patchswarm.daemon.gateway.core.state import Pause
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
-from patchswarm.daemon.gateway.update.checks import engine_health
+from patchswarm.daemon.gateway.update.checks import engine_health, monitor
 
 COMPLETE = "/v1/completions"
 
@@ -159,17 +159,23 @@ async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node,
 
 
 @pytest.mark.parametrize("kind", ["vllm", "openai"])
-async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(local, node, kind):
+async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(
+    local, node, kind, monkeypatch
+):
+    monkeypatch.setattr(monitor, "_PINGS", STALL_S / 0.05)
     await node.commit(1)
     async with (
         ailing(ContractVllm) as engine,
-        host.gateway(local[1], engine=kind, engine_url=engine.url, stall_timeout_s=0.5) as gateway,
+        host.gateway(local[1], engine=kind, engine_url=engine.url) as gateway,
     ):
         await until(lambda: not gateway.updater.context.gate.blocked)
         request = await hold_request(gateway, engine)
+        gateway.updater.limits.stall_s, checks = 0.5, engine.checks
+        await until(lambda: engine.checks > checks)  # no probe with the long limit is on its way any more
         engine.ills.frozen = True
         assert "(--stall-timeout)" in (await request).json()["error"]["message"]
         engine.ills.frozen = False
         await engine.allow(None)
         await until(lambda: not gateway.updater.context.gate.blocked)
+        gateway.updater.limits.stall_s = STALL_S
         assert (await gateway.generate(COMPLETE)).status == 200

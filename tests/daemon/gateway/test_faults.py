@@ -82,6 +82,7 @@ async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(o
     await node.commit(1)
     gateway = await open_gateway(sglang, load_timeout_s=0.2)
     await gateway.at(1)
+    gateway.updater.limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
     sglang.faults[LOAD] = ["hang"]
     await node.commit(2)
     status = await gateway.at(2)

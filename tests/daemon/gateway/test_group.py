@@ -187,8 +187,13 @@ async def test_a_renewed_hold_lasts(member, second):
     manifest = second[0].books["qwen"].held[1, 1].manifest
     ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": manifest, "ttl_s": 0.2}
     headers = {"Authorization": f"Bearer {TOKEN}"}
-    path = "/patchswarm/holds/" + (await member.ask("/patchswarm/holds", ask, headers=headers)).json()["hold"]
-    assert (await member.ask(path, {"ttl_s": 60}, method="PUT", headers=headers)).status == 200
+    for _ in range(3):  # a stall of this process lets a hold end before its renewal arrives
+        path = "/patchswarm/holds/" + (await member.ask("/patchswarm/holds", ask, headers=headers)).json()["hold"]
+        renewal = await member.ask(path, {"ttl_s": 60}, method="PUT", headers=headers)
+        if renewal.status != 404:
+            break
+        await second[0].until(lambda: second[0].log[-1] == "released qwen 1")
+    assert renewal.status == 200
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.5):
             await second[0].until(lambda: second[0].log[-1] == "released qwen 1")

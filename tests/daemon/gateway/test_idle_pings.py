@@ -47,8 +47,11 @@ async def test_a_request_between_two_pings_counts_as_traffic(gateway, vllm):
     await until(lambda: ("/collective_rpc", {"method": "__dir__"}) in vllm.calls)
 
 
-async def test_a_worker_that_freezes_without_traffic_is_still_found(gateway, vllm):
+async def test_a_worker_that_freezes_without_traffic_is_still_found(gateway, vllm, monkeypatch):
     vllm.workers_free.clear()
+    monkeypatch.setattr(monitor, "_REST", monitor._REST * 0.1 / gateway.updater.limits.stall_s)
+    await until(lambda: vllm.waiting)
+    await polls(vllm, 2)  # the ping is now the oldest call, so a stall of this process cannot put the blame on a poll
     gateway.updater.limits.stall_s = 0.2
     await gateway.until(lambda status: "a worker did not answer" in str(status.faults))
 

@@ -8,8 +8,9 @@ from daemon.single import until
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
-from patchswarm.daemon.gateway.drivers.limits import Limits, Work, work_of
+from patchswarm.daemon.gateway.drivers.limits import STALL_S, Limits, Work, work_of
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+from patchswarm.daemon.gateway.update.checks import engine_health, monitor
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 LOADS = {"sglang": "/update_weights_from_disk", "vllm": "/collective_rpc"}
@@ -38,9 +39,11 @@ def end_slow_load(engine):
 
 
 @pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
-async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing):
+async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing, monkeypatch):
+    monkeypatch.setattr(monitor, "_PINGS", STALL_S / 0.1)  # the limit is short only while the workers are frozen
+    monkeypatch.setattr(engine_health, "_PROBES", STALL_S / 0.1)
     await node.commit(1)
-    gateway = await open_gateway(engine, stall_timeout_s=1.0)
+    gateway = await open_gateway(engine)
     await gateway.at(1)
     await engine.allow(0)
     running = asyncio.create_task(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
@@ -51,6 +54,7 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
         await node.commit(2)
         await gateway.until(lambda status: status.state == "pausing")
     engine.workers_free.clear()
+    gateway.updater.limits.stall_s = 1.0
     answer = await running
     assert (answer.status, answer.json()["error"]["type"]) == (503, "EngineUnavailable")
     health = await gateway.ask("/health?held=ok")
@@ -60,6 +64,8 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
     assert (gateway.updater.limits.loading_s, (await gateway.ask("/health?held=ok")).status) == (0, 503)
     engine.workers_free.set()
     await engine.allow(None)
+    await until(lambda: not gateway.updater.limits.overdue)
+    gateway.updater.limits.stall_s = STALL_S
     version = 2 if doing == "draining" else 1
     await gateway.at(version)
     await gateway.until(lambda status: status.ready)
@@ -80,6 +86,7 @@ async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_t
     gateway = await open_gateway(engine, load_timeout_s=0.1)
     await gateway.at(1)
     limits = gateway.updater.limits
+    limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
     limit_s = limits.load_s
     await begin_slow_load(node, engine)
     held = await gateway.generate(COMPLETE)

@@ -185,11 +185,17 @@ async def test_replicas_switch_together_and_all_reload_if_one_fails(serve, step,
         assert "rank 3: ZeroDivisionError" in (await step(gateway, 4)).reason
 
 
-async def test_no_version_is_served_after_a_replica_has_not_answered_a_commit(serve, step, head, root, vllm):
+async def test_no_version_is_served_after_a_replica_has_not_answered_a_commit(
+    serve, step, head, root, vllm, monkeypatch
+):
     async with serve() as gateway:
         await step(gateway, 1)
     async with serve(load_timeout_s=0.5) as gateway:
         await gateway.at(1)
+        # A stall of this process must neither end the staging nor raise the commit's limit.
+        monkeypatch.setattr(gateway.updater.context.loader, "_timeout_s", 60.0)
+        monkeypatch.setattr(gateway.updater.limits, "measured", lambda _: None)
+        gateway.updater.limits.longest_s = 0.0
         vllm.silent_after = "Commit"
         await head.publish(host.STREAM, save(root / "2", weights(2)))
         status = await gateway.until(lambda status: status.last_error)

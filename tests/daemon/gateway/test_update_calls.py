@@ -77,6 +77,7 @@ async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gate
     await node.commit(1)
     gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=0.05)
     await gateway.at(1)
+    gateway.updater.limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
 
     async def message():
         return (await gateway.ask("/update_weights", {"weight_dir": "step_2"})).json()["error"]["message"]

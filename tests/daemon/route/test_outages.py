@@ -19,7 +19,7 @@ from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.gateway.access import ID_HEADER
 from patchswarm.daemon.pki import copies, renewal
 from patchswarm.daemon.route import outages
-from patchswarm.daemon.tunnel import acceptor, answers
+from patchswarm.daemon.tunnel import acceptor, answers, dialer
 from patchswarm.daemon.tunnel.multiplexer import Tunnel
 from patchswarm.protocol.wire.reports import gateway_id
 
@@ -126,9 +126,18 @@ async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, hel
 @pytest.mark.parametrize("path", ["direct", "tunnel"])
 async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):  # noqa: F811
     """Behind the tunnel, it has deregistered before it freezes, so the router can no longer ask it."""
-    monkeypatch.setattr(answers, "FROZEN_S", 1.0)
     monkeypatch.setattr(outages, "_LOOK_S", 0.1)
-    thawed, arrived = asyncio.Event(), asyncio.Event()
+    thawed, arrived, probes = asyncio.Event(), asyncio.Event(), []
+
+    async def is_frozen(*address):
+        probes.append(address)
+        try:
+            return await answers.is_frozen(*address)
+        finally:
+            probes.remove(address)
+
+    for module in outages, dialer:
+        monkeypatch.setattr(module, "is_frozen", is_frozen)
 
     async def answer(request):
         if request.path != "/health":
@@ -157,7 +166,9 @@ async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkey
                 await client.register_gateway("frozen", None)
                 await until(lambda: len(member.node._routing._dialer._probes) == 1)
                 await until(lambda: len(fleet.head.node._routing._acceptor._ports) == 1)
+            await until(lambda: not probes)  # one that has begun keeps the long limit
             assert not request.done()
+            monkeypatch.setattr(answers, "FROZEN_S", 1.0)  # any sooner, a stall of this process would pass for a freeze
             thawed.clear()
             assert (await request).json()["weight_version"] == "1"
 
