@@ -331,7 +331,7 @@ class Compared(Event, frozen=True):
             state.mismatches -= {self.check}
             return []
         effects = _lose(state, state.model, self.mismatch, flush=True)
-        if self.check in state.mismatches - {"files"}:
+        if self.check in state.mismatches - {"files", "source"}:
             why = f"the signed sums or the plugin are at fault, since a reload did not help: {self.mismatch}"
             state.sums_fault, state.mismatches = Finding(why, now_s), state.mismatches | {"source"}
             effects.append(Log("error", "using files instead of sums", {"reason": why, "duration_s": SUMS_RETRY_S}))

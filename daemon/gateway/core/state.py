@@ -25,7 +25,7 @@ MAX_RETRY_S: Final = 60.0
 Check = Literal["files", "delta", "pass", "source"]
 """What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass.
 
-"source" stands for the files of a reload after which the engine still differed from the sums."""
+"source" stands for files that the engine equals, although it differs from the sums or from a trainer's snapshot."""
 Doubter = Literal["daemon", "files"]
 Holder = Literal["update", "trainer"]
 _BY_URGENCY: Final = ("loading", "resuming", "pausing", "error", "rebuilt", "fetching", "idle")

@@ -162,7 +162,7 @@ class WeightsChecker:
         if changed := [name for name in names if found.get(name) != snapshot.checksums[name]]:
             exact = ", and the comparison allows no quantization error" if call.allow_quant_error else ""
             why = f"version {version} differs from the snapshot of version {snapshot.version} in {counted(changed)}"
-            self._verifier.withdraw(self._stream, why)  # the other hosts may outvote this one
+            self._verifier.withdraw(why)  # the other hosts may outvote this one
             raise WeightsCheckFailedError(why + exact)
         return f"{len(names)} tensors of version {version} equal the snapshot of version {snapshot.version}"
 

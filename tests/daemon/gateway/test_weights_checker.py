@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from types import SimpleNamespace
+from unittest import mock
 
 import aiohttp
 import msgspec
@@ -19,6 +20,8 @@ from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.test_loader import head, weights  # noqa: F401
 
 from daemon.gateway import host
+from patchswarm.daemon.client.errors import ForbiddenError
+from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.route.api import FleetApi, Target
 from patchswarm.daemon.route.workers import Worker
 
@@ -117,6 +120,17 @@ async def test_an_export_that_changes_a_tensor_fails_unless_that_is_skipped(flee
     await fleet.begin()
     await fleet.publish(weights(1))
     assert (await fleet.check("compare", skip_tensor_list=["expert"])).status == 200
+
+
+@pytest.mark.parametrize("failure", [None, ForbiddenError("only an admin may repair")])
+async def test_a_host_that_differs_from_its_snapshot_has_its_slots_hashed_if_it_may(fleet, failure):
+    await fleet.begin()
+    await fleet.publish(weights(1) | {"experts": weights(2)["experts"]})
+    with mock.patch.object(Group, "repair", side_effect=failure) as repair:
+        assert (await fleet.check("compare")).status == 422
+        for each in fleet.hosts:
+            await each.gateway.until(lambda status: len(status.moves) == 3 and status.ready)
+    assert repair.await_count == 2
 
 
 async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):

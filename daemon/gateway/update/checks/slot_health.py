@@ -96,7 +96,7 @@ class SlotHealth:
         if "files" in self._gate.state.mismatches:
             await self._group.repair(version)
             self._gate.dispatch(Compared("files"))
-        if "source" in self._gate.state.mismatches:  # the files are about to be believed over the sums
+        if "source" in self._gate.state.mismatches:  # the files are about to be believed over another check
             with contextlib.suppress(ForbiddenError):
                 await self._group.repair(version)
             self._gate.dispatch(Compared("source"))

@@ -24,7 +24,7 @@ from ....client.aio_client import AsyncLease
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Reply
-from ...core.events import Compared, Lost
+from ...core.events import Compared
 from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
@@ -127,9 +127,12 @@ class Verifier:
             except _FAILURES as error:
                 raise EngineUnavailableError(f"cannot take checksums: {error}") from None
 
-    def withdraw(self, stream: str, why: str) -> None:
-        """Stop serving until the engine has reloaded, for a difference that a pass cannot see."""
-        self._gate.dispatch(Lost(stream, why, flush=True))
+    def withdraw(self, why: str) -> None:
+        """Stop serving until the engine has reloaded, for a difference that a pass cannot see.
+
+        The engine may equal damaged files, so the slots are hashed first if the gateway has the permission.
+        """
+        self._gate.dispatch(Compared("source", why))
 
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
         self.schedule.abandon()
