@@ -18,6 +18,7 @@ REFUSED: Final = {
     "elastic-ep-backend": _MOVES,
     "enable-eplb": _MOVES,
     "kt-weight-path": "loads experts from another folder, which no update reaches",
+    "dcp-replicate-q-proj": "copies weights at the start, where no update reaches; pass --no-dcp-replicate-q-proj",
     # The plugin asks SGLang about the options whose effect depends on the model or the GPU.
     "enable-amd-monokernel": _REJECTS,
     "enable-nvidia-megakernel": _REJECTS,

@@ -188,7 +188,7 @@ class Publisher:
             allow_incomplete: Publish even if shards are missing or tensors have lost their data.
             progress: Called while the daemon encodes.
             quantize_like: The directory or cached model ID of the quantized checkpoint that the engines serve. The
-                version gets its format, dtypes and configuration.
+                version gets its format, dtypes and configuration. Block FP8 gets scales that are powers of two.
 
         Raises:
             BadTensorError: A value is not a whole tensor of a safetensors dtype, or does not fit `dtype`.

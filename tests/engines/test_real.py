@@ -137,7 +137,7 @@ class TestPlugin:
         known = {option: settings[name] for option in REFUSED if (name := option.replace("-", "_")) in settings}
         own = {"vllm": {"enable-elastic-ep": False}, "sglang": {"elastic-ep-backend": None, "kt-weight-path": None}}
         own["sglang"] |= dict.fromkeys(["enable-amd-monokernel", "enable-nvidia-megakernel"], False)
-        own["sglang"] |= {"enable-paged-experts": False, "weight-cache-mode": "off"}
+        own["sglang"] |= {"enable-paged-experts": False, "weight-cache-mode": "off", "dcp-replicate-q-proj": None}
         assert known == own[rig.engine.kind] | {"enable-eplb": False}
 
     async def test_weights_that_somebody_else_has_loaded_are_replaced(self, rig):

@@ -78,5 +78,5 @@ def test_an_expert_parallel_rank_reloads_no_experts(engine, monkeypatch, file):
     monkeypatch.setitem(MODELS, "glm-5", Model(MODELS["glm-5"].settings | narrow | {"moe_intermediate_size": 256}, 2))
     monkeypatch.setattr("benchmarks.models.__main__.isolate", lambda: None)  # its process group opens no socket
     found = tiny_runs.run("benchmarks.models.__main__", f"--models glm-5 --only {engine} --layers 3", file)
-    module = "model.layers.self_attn." + {"vllm": "indexer.wk", "sglang": "kv_b_proj"}[engine]
-    assert found["models"]["glm-5"][engine]["reloaded"] == [f"{module}.weight", f"{module}.weight_scale_inv"]
+    indexer = [f"model.layers.self_attn.indexer.wk.{name}" for name in ("weight", "weight_scale_inv")]
+    assert found["models"]["glm-5"][engine]["reloaded"] == {"vllm": indexer, "sglang": []}[engine]

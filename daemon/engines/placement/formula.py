@@ -7,7 +7,8 @@ wrote them, where they are patched and verified like any other parameter.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import itertools
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -150,9 +151,9 @@ class Derivation:
                 once = tuple(slice(None) if stride else slice(1) for stride in held.stride())  # some are expanded
                 held[once].copy_(value[once])
 
-    def holds(self) -> bool:
-        """Return whether the module's tensors have exactly the bits that follow from `loaded`."""
-        pairs = self._pairs(self.loaded)
+    def holds(self, loaded: Mapping[str, torch.Tensor] | None = None) -> bool:
+        """Return whether the module's tensors have exactly the bits that follow from these scales, or from its own."""
+        pairs = self._pairs(loaded or self.loaded)
         return bool(pairs) and all(torch.equal(as_integers(held.cpu()), as_integers(value)) for held, value in pairs)
 
     def contradicts(self, loaded: Mapping[str, torch.Tensor]) -> bool:
@@ -167,28 +168,31 @@ class Derivation:
     def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
         """Return whether earlier scales, all or one kind, explain all that is wrong with a tensor of the module."""
         after, stale = self._pairs(loaded), [self.loaded, *({**loaded, name: old} for name, old in self.loaded.items())]
+        gains = {tuple(each.value for each in self.gains), tuple(each.previous for each in self.gains)}
         return any(
             not (fits := _is_close(held, new)).all() and ((held.cpu() == old) | fits).all()
-            for before in map(self._pairs, stale)
+            for before in itertools.starmap(self._pairs, itertools.product(stale, gains))
             if len(before) == len(after)
             for (held, old), (_, new) in zip(before, after, strict=True)
         )
 
-    def replay(self, loaded: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
+    def replay(self, loaded: Mapping[str, torch.Tensor], gains: Sequence[int] = ()) -> dict[str, torch.Tensor] | None:
         """Return the formula's outputs for these scales, or None for another branch. This uses only host memory."""
         with torch.inference_mode():
             ones = torch.ones((), device=_HOST)  # what engines assume for a scale that a checkpoint lacks
             inputs = {**self._others, **loaded}
             outputs = self.formula({name: ones if each is None else each for name, each in inputs.items()})
-            for gain in self.gains:
-                outputs = outputs and outputs | {name: outputs[name] / gain.value for name in gain.divided}
+            for gain, value in zip(self.gains, gains or [each.value for each in self.gains], strict=True):
+                outputs = outputs and outputs | {name: outputs[name] / value for name in gain.divided}
             return outputs
 
-    def _pairs(self, loaded: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    def _pairs(
+        self, loaded: Mapping[str, torch.Tensor], gains: Sequence[int] = ()
+    ) -> list[tuple[torch.Tensor, torch.Tensor]]:
         for name in self.formula.inputs.keys() - loaded.keys():
             other = self._held(name, self.formula.inputs[name])
             self._others[name] = None if other is None else other.to(_HOST, copy=True)
-        values = self.replay(loaded) or {}
+        values = self.replay(loaded, gains) or {}
         pairs = [(self._held(name, self.formula.outputs[name]), value) for name, value in values.items()]
         found = [(held, value) for held, value in pairs if held is not None]
         return found if len(found) == len(pairs) else []

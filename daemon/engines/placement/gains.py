@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ..slices import breathe
 from .tracing import Field, Indices, Placement, units
 
 _E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.float8_e4m3fn)
@@ -55,6 +56,8 @@ class Gain:
     divided: frozenset[str]
     """The module's tensors that the gain divides."""
     value: int = 1
+    previous: int = 1
+    """The value at the last calibration that did not fail."""
     witness: int | None = None
     """The offset of a scale that is held above 224, or None if there is none."""
 
@@ -69,26 +72,32 @@ class Gain:
         return units(getattr(self.module, self.attribute), UNSIGNED_E5M3)
 
     def fit(self, checkpoint: Mapping[str, torch.Tensor]) -> None:
-        """Compute the gain for a checkpoint that the engine has just loaded, and choose the witness."""
+        """Compute the gain for a checkpoint. This reads all of the rank's scales for this parameter."""
         peak = float(_E4M3[max(0, *(_largest_byte(checkpoint[each.tensor], each) for each in self.copies))])
         self.value = 1 << int(_LARGEST // peak).bit_length() - 1 if peak > 0 else 1
+
+    def choose_witness(self) -> None:
+        """Make the largest scale that the engine holds the witness."""
         code, offset = map(int, self.held.max(0))
         self.witness = offset if _HALF_CODE < code <= _LARGEST_CODE else None
 
 
 def _largest_byte(tensor: torch.Tensor, copy: Placement) -> int:
     """Return the bits of the largest scale that a loader copies. They are below 0 if all scales are negative."""
+    breathe()
     flat = tensor.reshape(-1).view(torch.int8)[copy.source_offset :]
     return int(flat.as_strided([each.size for each in copy.axes], [each.source_stride for each in copy.axes]).amax())
 
 
 def outgrown(gains: Sequence[Gain], writes: Iterable[tuple[Indices, NDArray[np.uint8]]]) -> list[Gain]:
     """Return the gains that may no longer be right after some bytes are written, given with their addresses."""
+    gains = sorted(gains, key=lambda each: each.held.data_ptr())
     places = [(each.held.data_ptr(), len(each.held), each.witness or 0) for each in gains]
-    starts, sizes, witnesses = np.array(places, np.int64).reshape(-1, 3).T
-    found = np.zeros(len(gains), bool)
+    starts, sizes, witnesses = np.array(places, np.int64).T
+    found: set[int] = set()
     for addresses, codes in writes:
-        too_large = np.sort(addresses[codes > _LARGEST_CODE])
-        found |= too_large.searchsorted(starts) < too_large.searchsorted(starts + sizes)
-        found |= np.isin(starts + witnesses, addresses[codes <= _HALF_CODE])
-    return [gains[each] for each in np.flatnonzero(found)]
+        owners = (starts.searchsorted(addresses, "right") - 1).clip(0)
+        offsets = addresses - starts[owners]
+        too_large = (codes > _LARGEST_CODE) & (offsets >= 0) & (offsets < sizes[owners])
+        found.update(np.unique(owners[too_large | (offsets == witnesses[owners]) & (codes <= _HALF_CODE)]).tolist())
+    return [gains[each] for each in sorted(found)]

@@ -334,13 +334,16 @@ class Layout:
     def _fit_gains(self, derivations: Iterable[Derivation], checkpoint: Checkpoint) -> bool:
         """Give block scales the form that they have after a load of this checkpoint. Return whether one changed."""
         is_changed = False
-        for gain in (gain for each in derivations for gain in each.gains):
+        for derivation in (each for each in derivations if each.gains):
             breathe()
-            gain.fit(checkpoint)
-            field, placements = field_with(gain.value), self._placements.get(gain.parameter)
-            if placements and placements[0].field != field:
-                self._placements[gain.parameter] = [dataclasses.replace(each, field=field) for each in placements]
-                is_changed = True
+            if derivation.holds(self._scales(derivation, checkpoint)):  # the global scales confirm the gains
+                continue
+            for gain in derivation.gains:
+                gain.fit(checkpoint)
+                field, placements = field_with(gain.value), self._placements.get(gain.parameter)
+                if placements and placements[0].field != field:
+                    self._placements[gain.parameter] = [dataclasses.replace(each, field=field) for each in placements]
+                    is_changed = True
         return is_changed
 
     def _move(
@@ -395,6 +398,9 @@ class Layout:
             with torch.inference_mode():
                 for name, values in self._scales(derivation, checkpoint).items():
                     derivation.loaded[name].copy_(values)
+            for gain in derivation.gains:
+                gain.previous = gain.value
+                gain.choose_witness()
             if not derivation.holds() or any(each.witness is None for each in derivation.gains):
                 found.underived.add(module)
         samples: dict[Hashable, tuple[Indices, Indices]] = {}

@@ -10,7 +10,7 @@ import contextlib
 import copy
 import logging
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
@@ -66,11 +66,11 @@ class Attention(NamedTuple):
 
 def attentions(model: torch.nn.Module, projections: Collection[torch.nn.Module] | None = None) -> Iterator[Attention]:
     """Yield the layers that have one of these `kv_b_proj`, or any. A model with its own hook may derive more."""
-    hook = getattr(getattr(sys.modules.get(_LOADER), "DeepseekV2WeightLoaderMixin", None), "post_load_weights", None)
-    for owner in model.modules() if hook and projections != set() else ():
+    hook = getattr(_mixin(), "post_load_weights", None)
+    for owner in model.modules() if hook and (projections is None or projections) else ():
         if getattr(type(owner), "post_load_weights", None) is hook:
-            for module in (getattr(layer, "self_attn", None) for layer in owner.model.layers):  # type: ignore[union-attr]
-                if hasattr(module, "kv_b_proj") and (projections is None or module.kv_b_proj in projections):
+            for module in _by_layer(owner).values():
+                if projections is None or module.kv_b_proj in projections:
                     yield Attention(owner, module)
 
 
@@ -80,6 +80,33 @@ def reproduced(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
         breathe()
         if each.is_reproduced():
             yield each.module.kv_b_proj
+
+
+def skipping(idle: Collection[torch.nn.Module]) -> contextlib.AbstractContextManager[None]:
+    """Keep the hook away from the layers that a reload leaves out, whose `kv_b_proj` has been post-processed.
+
+    Some models run it for all layers, whichever tensors they were given.
+    """
+    if (hook := getattr(_mixin(), "post_load_weights", None)) is None:
+        return contextlib.nullcontext()
+
+    def post_load_weights(owner: Any, is_nextn: bool = False, weight_names: Iterable[str] | None = None) -> None:
+        layers = _by_layer(owner)
+        busy = [f"model.layers.{number}.kv_b_proj" for number, each in layers.items() if each.kv_b_proj not in idle]
+        hook(owner, is_nextn, busy if weight_names is None and len(busy) < len(layers) else weight_names)
+
+    return replaced(_mixin(), "post_load_weights", post_load_weights)
+
+
+def _mixin() -> Any:
+    return getattr(sys.modules.get(_LOADER), "DeepseekV2WeightLoaderMixin", None)
+
+
+def _by_layer(owner: Any) -> dict[int, Any]:
+    """Return this rank's attention modules with MLA. A draft model has no list of layers."""
+    layers = getattr(getattr(owner, "model", None), "layers", ())
+    modules = enumerate(getattr(layer, "self_attn", None) for layer in layers)
+    return {number: each for number, each in modules if hasattr(each, "kv_b_proj")}
 
 
 def _same(new: Any, held: Any) -> bool:

@@ -19,12 +19,28 @@ UPDATABLE: Final = {
 }
 """These variables turn off the default optimizations under which SGLang rejects every update."""
 _INDEXER: Final = "enable-dsa-fused-indexer"
+_REPLICATED_Q: Final = "dcp-replicate-q-proj"
+"""Some models turn it on under decode context parallelism. SGLang accepts updates then, but keeps old copies."""
 
 
 def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
     """Return the options that do the same. An unknown option would end the start, so none is added in vain."""
-    applies = numbers(release) >= (0, 5, 23) and environment.get("SGLANG_USE_AITER")
-    return [f"--no-{_INDEXER}"] if applies and _INDEXER not in given else []
+    has_dcp = "dcp-size" in given or "decode-context-parallel-size" in given
+    applies = {
+        _INDEXER: numbers(release) >= (0, 5, 23) and environment.get("SGLANG_USE_AITER"),
+        _REPLICATED_Q: numbers(release) >= (1, 0, 1) and has_dcp,
+    }
+    return [f"--no-{option}" for option in applies if applies[option] and option not in given]
+
+
+def setting(arguments: Any, name: str) -> object:
+    """Return one of the server's arguments, or None. A model's default for the replicated Q projection counts too."""
+    if name == _REPLICATED_Q.replace("-", "_"):
+        with contextlib.suppress(ImportError, AttributeError):
+            from sglang.srt.runtime_context import get_parallel
+
+            return get_parallel().dcp_replicate_q_proj
+    return getattr(arguments, name, None)
 
 
 def gather(value: object) -> list[Any]:

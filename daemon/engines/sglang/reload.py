@@ -116,6 +116,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
     with (
         replaced(default, "restore_weights_before_loading", staticmethod(restore_all)),
         replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
+        absorbed.skipping(idle),
     ):
         yield
 

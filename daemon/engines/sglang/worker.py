@@ -19,7 +19,7 @@ from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
-from . import absorbed
+from . import absorbed, releases
 from .reload import SglangRepacker, reading_only
 from .watchdog import extended
 
@@ -49,7 +49,7 @@ class SglangWorker(Worker):
         self._scheduler = manager.scheduler
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
-        self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
+        self.refusal = "" if draft else refusal(partial(releases.setting, arguments))
         if rejection := self._updater.load_rejection("an update"):  # it holds for full reloads too
             self.forbidden = rejection.rstrip(".")
             if draft:

@@ -18,9 +18,10 @@ NAMES = [f"model.layers.{layer}.self_attn.kv_b_proj.weight" for layer in (0, 1)]
 
 
 class Mixin:
-    def post_load_weights(self):
-        for layer in self.model.layers[self.model.start_layer : self.model.end_layer]:
-            attention = layer.self_attn
+    def post_load_weights(self, _is_nextn=False, weight_names=None):
+        numbers = [int(name.split(".")[2]) for name in weight_names or ()]
+        for number in range(self.model.start_layer, self.model.end_layer) if weight_names is None else numbers:
+            attention = self.model.layers[number].self_attn
             if self.config == "writes":
                 attention.kv_b_proj.weight.data.neg_()
             attention.w_kc, attention.w_vc = (attention.kv_b_proj.weight.data * 2).split(4)
@@ -88,3 +89,19 @@ def test_a_hook_that_may_do_more_is_not_run_on_the_model(tensors, kind, config):
     before = [each.tolist() for each in model.parameters()]
     assert calibrated(model, tensors).repacked == set(NAMES)
     assert [each.tolist() for each in model.parameters()] == before
+
+
+@pytest.mark.usefixtures("tensors")
+def test_a_draft_without_a_list_of_layers_is_left_alone():
+    draft = type("Draft", (torch.nn.Module, Mixin), {})()
+    draft.model = torch.nn.Module()
+    assert list(absorbed.reproduced(draft)) == []
+
+
+def test_a_partial_reload_derives_nothing_from_the_layers_that_it_leaves_out(tensors):
+    model = Model(tensors)
+    first, second = (layer.self_attn for layer in model.model.layers)
+    before = first.w_kc
+    with absorbed.skipping({first.kv_b_proj}):
+        model.load_weights([(NAMES[1], torch.ones(8, 4))])
+    assert (first.w_kc is before, second.w_kc.unique().tolist()) == (True, [2])

@@ -128,7 +128,7 @@ def test_a_full_load_with_another_gain_is_followed_and_one_that_leaves_the_old_s
     worker = Reloading(engine := Engine(with_gain, first))
     weights, worker.open = WeightMap(engine, first, engine), lambda _: second
     assert weights.calibrate(first) == []
-    assert weights.calibrate(second) == ["0.scale_2", "1.scale_2"]
+    assert weights.calibrate(second) == weights.calibrate(second) == ["0.scale_2", "1.scale_2"]
     worker.reload("", None)
     assert weights.calibrate(second) == []
     assert (weights.repacked, weights.verify(second).mismatched) == (set(), ())

@@ -113,6 +113,14 @@ def test_with_load_balancing_the_plugin_answers_and_refuses_every_version(manage
     assert "--enable-eplb" in send(manager, Inspect(str(tmp_path / "new"))).error
 
 
+def test_a_models_default_that_replicates_weights_is_refused(manager, tmp_path, monkeypatch):
+    del manager.tp_worker.patchswarm_worker
+    context = sys.modules["sglang.srt.runtime_context"]
+    parallel = SimpleNamespace(**vars(context.get_parallel()), dcp_replicate_q_proj=True)
+    monkeypatch.setattr(context, "get_parallel", lambda: parallel)
+    assert "--no-dcp-replicate-q-proj" in send(manager, Inspect(str(tmp_path / "new"))).error
+
+
 def test_an_optimization_that_forbids_reloads_is_named_before_the_first_load(manager, tmp_path):
     del manager.tp_worker.patchswarm_worker
     manager.tp_worker.model_runner.weight_updater.load_rejection.return_value = "Set SGLANG_K3_SHARDED_MOE=0."

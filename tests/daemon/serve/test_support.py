@@ -70,6 +70,15 @@ def test_vllm_gets_the_option_for_its_token_route_where_it_needs_one(tmp_path, r
     assert ("--enable-scale-out" in installed(tmp_path, "vllm", release).allowing(60).arguments) == added
 
 
+@pytest.mark.parametrize("option", ["--dcp-size=2", "--decode-context-parallel-size=2"])
+def test_sglang_does_not_replicate_weights_for_decode_context_parallelism(tmp_path, option):
+    assert (
+        "--no-dcp-replicate-q-proj" in installed(tmp_path, "sglang", "1.0.1", arguments=[option]).allowing(60).arguments
+    )
+    with pytest.raises(BadInputError, match="--dcp-replicate-q-proj"):
+        installed(tmp_path, "sglang", "1.0.1", arguments=[option, "--dcp-replicate-q-proj"])
+
+
 def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(tmp_path, monkeypatch):
     monkeypatch.setenv("SGLANG_USE_AITER", "1")
     monkeypatch.setenv("SGLANG_OPT_DEEPGEMM_HC_PRENORM", "1")

@@ -92,8 +92,7 @@ def layout(case):
     oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
     oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
     chooser = "quantization.online.fp8" if case.format == "fp8_online" else chooser
-    if case.format == "nvfp4_compressed":  # it has no input scales, whose parameters vLLM leaves uninitialized
-        chooser, patches["torch.empty"] = f"{COMPRESSED}_w4a4_nvfp4", torch.zeros
+    chooser = f"{COMPRESSED}_w4a4_nvfp4" if case.format == "nvfp4_compressed" else chooser
     backend = getattr(oracle, backends)[case.experts]
     kernels = mxfp8._mxfp8_backend_to_kernel_cls if function == "mxfp8" else oracle.backend_to_kernel_cls
     choice = backend, kernels(backend)[-1]

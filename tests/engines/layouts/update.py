@@ -106,6 +106,7 @@ def _contents(model):
     return {
         key: (tensor.dtype, tensor.shape, tensor.data.contiguous().view(-1).view(torch.uint8).numpy().tobytes())
         for key, tensor in held_tensors(model, 5).items()
+        if not key.attribute.endswith("_input_global_scale")  # no test checkpoint fills these in vLLM's experts
     }
 
 
