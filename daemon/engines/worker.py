@@ -393,6 +393,7 @@ class Worker(ABC):
         *,
         sliced: bool,
         keep: bool,
+        after_delta: bool = False,
     ) -> Reply:
         """Calibrate after a full load, and record `manifest` as the version unless that fails or is abandoned.
 
@@ -402,7 +403,7 @@ class Worker(ABC):
 
         def work() -> Reply:
             try:
-                if failed := weights.calibrate(checkpoint):
+                if failed := weights.calibrate(checkpoint, after_delta=after_delta):
                     raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")  # noqa: TRY301
                 self._check = self._check or DeltaCheck(self.model, weights, self.identity, self._warm)
                 then()
@@ -556,7 +557,7 @@ class Worker(ABC):
         stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
         self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
         self._manifest, self._relative = "", _UNPREPARED
-        calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep)
+        calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep, after_delta=True)
         if not command.check:
             self._apply(self._map, staged, path, reload=command.reload)
             if not staged.uncompared and self._check.has_new_caches():

@@ -151,9 +151,9 @@ class Derivation:
                 once = tuple(slice(None) if stride else slice(1) for stride in held.stride())  # some are expanded
                 held[once].copy_(value[once])
 
-    def holds(self, loaded: Mapping[str, torch.Tensor] | None = None) -> bool:
-        """Return whether the module's tensors have exactly the bits that follow from these scales, or from its own."""
-        pairs = self._pairs(loaded or self.loaded)
+    def holds(self) -> bool:
+        """Return whether the module's tensors have exactly the bits that follow from `loaded`."""
+        pairs = self._pairs(self.loaded)
         return bool(pairs) and all(torch.equal(as_integers(held.cpu()), as_integers(value)) for held, value in pairs)
 
     def contradicts(self, loaded: Mapping[str, torch.Tensor]) -> bool:

@@ -57,7 +57,7 @@ class Gain:
     """The module's tensors that the gain divides."""
     value: int = 1
     previous: int = 1
-    """The value at the last calibration that did not fail."""
+    """The value that goes with the host's copy of the global scales."""
     witness: int | None = None
     """The offset of a scale that is held above 224, or None if there is none."""
 

@@ -144,20 +144,23 @@ class Layout:
             raise ValueError(f"the engine changed the layout of {name}")
         return tensor
 
-    def calibrate(self, checkpoint: Checkpoint) -> list[str]:
+    def calibrate(self, checkpoint: Checkpoint, *, after_delta: bool = False) -> list[str]:
         """Classify the tensors by comparing the model with the checkpoint that it has just loaded.
 
         Returns the matrices and per-tensor scales that were direct before and differ now, which means that the load
         failed. Quantized matrices are exempt, because whether an engine requantizes them can depend on their values.
+        A delta to this checkpoint has kept the gains of the direct tensors right, so `after_delta` does not read those.
         """
-        self._fit_gains(self._derivations.values(), checkpoint)
+        fitted = set(self._deriving if after_delta else ())
+        self._fit_gains(set(self._derivations.values()) - fitted, checkpoint)
+        fitted.update(self._derivations.values())
         if failed := self._unloaded_scales(checkpoint):
             return failed
         found = self._compare(checkpoint)
         if failed := [name for name in found.unequal if name in self.direct]:
             return failed
         if self._learn(found.differing | found.ambiguous):
-            self._fit_gains(self._derivations.values(), checkpoint)
+            self._fit_gains(set(self._derivations.values()) - fitted, checkpoint)
             found = self._compare(checkpoint)
         found.refreshable.update(self._repacker.refreshable(self._model) if self._repacker else ())
         self.unequal = found.unequal
@@ -334,16 +337,12 @@ class Layout:
     def _fit_gains(self, derivations: Iterable[Derivation], checkpoint: Checkpoint) -> bool:
         """Give block scales the form that they have after a load of this checkpoint. Return whether one changed."""
         is_changed = False
-        for derivation in (each for each in derivations if each.gains):
-            breathe()
-            if derivation.holds(self._scales(derivation, checkpoint)):  # the global scales confirm the gains
-                continue
-            for gain in derivation.gains:
-                gain.fit(checkpoint)
-                field, placements = field_with(gain.value), self._placements.get(gain.parameter)
-                if placements and placements[0].field != field:
-                    self._placements[gain.parameter] = [dataclasses.replace(each, field=field) for each in placements]
-                    is_changed = True
+        for gain in (gain for each in derivations for gain in each.gains):
+            gain.fit(checkpoint)
+            field, placements = field_with(gain.value), self._placements.get(gain.parameter)
+            if placements and placements[0].field != field:
+                self._placements[gain.parameter] = [dataclasses.replace(each, field=field) for each in placements]
+                is_changed = True
         return is_changed
 
     def _move(

@@ -271,10 +271,10 @@ class WeightMap(Layout):
         self.devices = Devices()
         self._test_devices()
 
-    def calibrate(self, checkpoint: Checkpoint) -> list[str]:
+    def calibrate(self, checkpoint: Checkpoint, *, after_delta: bool = False) -> list[str]:
         """Like `Layout.calibrate`. It also tests a device that was too full for that before."""
         self._test_devices()
-        return super().calibrate(checkpoint)
+        return super().calibrate(checkpoint, after_delta=after_delta)
 
     def _test_devices(self) -> None:
         loaded, held = self.trace.sources, model_tensors(self._model).items()

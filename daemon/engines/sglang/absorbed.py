@@ -44,8 +44,7 @@ class Attention(NamedTuple):
         """Return whether `rebuild` would change nothing."""
         try:
             with torch.inference_mode(), Guard(storages(self.module)):
-                derived = self._derive()
-                return bool(derived) and all(_same(each, getattr(self.module, name)) for name, each in derived.items())
+                return all(_same(each, getattr(self.module, name)) for name, each in self._derive().items())
         except Exception as error:  # whatever the hook raises, the layer can still be reloaded
             _log.info("patchswarm: cannot rebuild MLA's absorbed projections: %s: %s", type(error).__name__, error)
             return False
@@ -60,8 +59,10 @@ class Attention(NamedTuple):
         owner = SimpleNamespace(model=layers, config=self.model.config, quant_config=self.model.quant_config)
         is_converted = projection.weight.dtype == torch.float8_e4m3fnuz  # the hook would do so again
         with replaced(sys.modules[_LOADER], "_is_fp8_fnuz", False) if is_converted else contextlib.nullcontext():
-            type(self.model).post_load_weights(owner)
-        return {name: each for name, each in vars(scratch).items() if each is not before.get(name)}
+            type(self.model).post_load_weights(owner, weight_names=[_weight_name(0)])
+        if derived := {name: each for name, each in vars(scratch).items() if each is not before.get(name)}:
+            return derived
+        raise RuntimeError("the model's hook has derived nothing from kv_b_proj")
 
 
 def attentions(model: torch.nn.Module, projections: Collection[torch.nn.Module] | None = None) -> Iterator[Attention]:
@@ -85,17 +86,21 @@ def reproduced(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
 def skipping(idle: Collection[torch.nn.Module]) -> contextlib.AbstractContextManager[None]:
     """Keep the hook away from the layers that a reload leaves out, whose `kv_b_proj` has been post-processed.
 
-    Some models run it for all layers, whichever tensors they were given.
+    Some models run it for all layers, whichever tensors they were given. A draft's one layer cannot be left out.
     """
     if (hook := getattr(_mixin(), "post_load_weights", None)) is None:
         return contextlib.nullcontext()
 
     def post_load_weights(owner: Any, is_nextn: bool = False, weight_names: Iterable[str] | None = None) -> None:
         layers = _by_layer(owner)
-        busy = [f"model.layers.{number}.kv_b_proj" for number, each in layers.items() if each.kv_b_proj not in idle]
+        busy = [_weight_name(number) for number, each in layers.items() if each.kv_b_proj not in idle]
         hook(owner, is_nextn, busy if weight_names is None and len(busy) < len(layers) else weight_names)
 
     return replaced(_mixin(), "post_load_weights", post_load_weights)
+
+
+def _weight_name(layer: int) -> str:
+    return f"model.layers.{layer}.self_attn.kv_b_proj.weight"
 
 
 def _mixin() -> Any:

@@ -63,14 +63,16 @@ def calibrated(model, tensors):
     return weights
 
 
-def test_the_projections_follow_a_patch_at_their_addresses(tensors):
+@pytest.mark.parametrize("in_a_reload", [False, True])
+def test_the_projections_follow_a_patch_at_their_addresses(tensors, in_a_reload):
     weights = calibrated(model := Model(tensors), tensors)
     assert weights.repacked == set()
     attention = model.model.layers[1].self_attn
     address = attention.w_vc.data_ptr()
     attention.kv_b_proj.weight.data[4, 0] = 21
-    for each in absorbed.attentions(model, weights.refreshed):
-        each.rebuild()
+    with absorbed.skipping(weights.refreshed if in_a_reload else ()):
+        for each in absorbed.attentions(model, weights.refreshed):
+            each.rebuild()
     assert (attention.w_vc[0, 0], attention.w_vc.data_ptr()) == (42, address)
 
 

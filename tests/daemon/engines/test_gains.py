@@ -125,6 +125,7 @@ async def test_a_delta_that_may_change_the_gain_reloads_its_module_once(rig, pea
 
 def test_a_full_load_with_another_gain_is_followed_and_one_that_leaves_the_old_scales_fails():
     first, second = checkpoint(0), checkpoint(1, 448)
+    second["1.scale_2"] = first["1.scale_2"]  # only the gain tells that this layer is old
     worker = Reloading(engine := Engine(with_gain, first))
     weights, worker.open = WeightMap(engine, first, engine), lambda _: second
     assert weights.calibrate(first) == []

@@ -20,9 +20,9 @@ def calibrations(monkeypatch, vllm):
     """Make every slice as short as possible, and list whether the engine was paused when each calibration ended."""
     paused, calibrate = [], WeightMap.calibrate
 
-    def slow(self, checkpoint):
+    def slow(*args, **options):
         breathe()
-        failed = calibrate(self, checkpoint)
+        failed = calibrate(*args, **options)
         paused.append(vllm.paused)
         return failed
 
@@ -44,7 +44,7 @@ async def test_after_a_late_failure_the_engine_stays_paused_for_the_next_calibra
     serve, head, root, vllm, calibrations, monkeypatch
 ):
     slow, answers = WeightMap.calibrate, iter([["q"]])
-    monkeypatch.setattr(WeightMap, "calibrate", lambda self, tensors: slow(self, tensors) or next(answers, []))
+    monkeypatch.setattr(WeightMap, "calibrate", lambda *args, **options: slow(*args, **options) or next(answers, []))
     await head.publish(host.STREAM, save(root / "1", weights(1)))
     async with serve() as gateway:
         status = await gateway.until(lambda status: len(status.moves) == 2)
