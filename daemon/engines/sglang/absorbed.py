@@ -86,12 +86,16 @@ def reproduced(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
 def skipping(idle: Collection[torch.nn.Module]) -> contextlib.AbstractContextManager[None]:
     """Keep the hook away from the layers that a reload leaves out, whose `kv_b_proj` has been post-processed.
 
-    Some models run it for all layers, whichever tensors they were given. A draft's one layer cannot be left out.
+    Some models run it for all layers, whichever tensors they were given.
     """
     if (hook := getattr(_mixin(), "post_load_weights", None)) is None:
         return contextlib.nullcontext()
 
     def post_load_weights(owner: Any, is_nextn: bool = False, weight_names: Iterable[str] | None = None) -> None:
+        if is_nextn and getattr(getattr(owner.model.decoder, "self_attn", None), "kv_b_proj", None) in idle:
+            # For a draft, the hook ignores the names. This is all that it does besides.
+            getattr(sys.modules[_LOADER], "_refresh_indexer_x_projections", lambda *_: None)(owner.model, is_nextn)
+            return
         layers = _by_layer(owner)
         busy = [_weight_name(number) for number, each in layers.items() if each.kv_b_proj not in idle]
         hook(owner, is_nextn, busy if weight_names is None and len(busy) < len(layers) else weight_names)

@@ -5,6 +5,7 @@ tests/engines/test_layouts.py runs SGLang's own hook.
 
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,7 +98,12 @@ def test_a_hook_that_may_do_more_is_not_run_on_the_model(tensors, kind, config):
 def test_a_draft_without_a_list_of_layers_is_left_alone():
     draft = type("Draft", (torch.nn.Module, Mixin), {})()
     draft.model = torch.nn.Module()
+    draft.model.decoder = SimpleNamespace(self_attn=SimpleNamespace(kv_b_proj=torch.nn.Module()))
     assert list(absorbed.reproduced(draft)) == []
+    sys.modules[absorbed._LOADER]._refresh_indexer_x_projections = refresh = Mock()
+    with absorbed.skipping({draft.model.decoder.self_attn.kv_b_proj}):
+        draft.post_load_weights(is_nextn=True)  # the hook itself would fail
+    refresh.assert_called_once_with(draft.model, True)
 
 
 def test_a_partial_reload_derives_nothing_from_the_layers_that_it_leaves_out(tensors):
