@@ -15,6 +15,7 @@ from engines.conftest import HEADERS, KEY, output, probe
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.access import PARTIAL_HEADER
 from patchswarm.daemon.gateway.proxy.router_stop import SECRET_HEADER, TAG_HEADER, tag_of
 
 SETUPS = ("dense",)
@@ -252,7 +253,7 @@ class TestPartialResults:
         for path, body in partial_requests(machine.engine.kind):
             other = asyncio.create_task(machine.gateway.ask("/v1/completions", probe(max_tokens=600), headers=HEADERS))
             count = 5 if isinstance(body.get("prompt"), list) else 3
-            tasks = await start(path, body, {TAG_HEADER: tag_of("secret")}, count)
+            tasks = await start(path, body, {TAG_HEADER: tag_of("secret"), PARTIAL_HEADER: "true"}, count)
             await machine.gateway.ask("/health", headers={SECRET_HEADER: "secret"})
             for answer in await asyncio.gather(*tasks):
                 check_partial(answer)
