@@ -24,24 +24,25 @@ def deepseek():
     return transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
 
 
-def block_by_block(weight, block=BLOCK):
+def block_by_block(weight, block=BLOCK, *, power_of_two=False):
     values = torch.empty(weight.shape, dtype=torch.float8_e4m3fn)
     rows, columns = (range(0, side, block) for side in weight.shape)
     scales = torch.empty(len(rows), len(columns))
     for top, left in itertools.product(rows, columns):
         where = slice(top, top + block), slice(left, left + block)
-        gain = 448 / weight[where].float().abs().max()
+        peak = weight[where].float().abs().max()
+        gain = (464 / peak.double()).log2().floor().exp2().float() if power_of_two else 448 / peak  # 464 rounds to 448
         values[where], scales[top // block, left // block] = (weight[where].float() * gain).clamp(-448, 448), 1 / gain
     return values, scales
 
 
-def save_fp8_base(folder, model_type="kimi_k2", *, draft=False):
+def save_fp8_base(folder, model_type="kimi_k2", *, draft=False, power_of_two=False):
     """Write `deepseek()` with all projections in FP8, and return its unquantized tensors."""
     deepseek().save_pretrained(folder)
     plain = {name: each.clone() for name, each in load_file(folder / "model.safetensors").items()}
     tensors = plain | ({DRAFT: torch.randn(32, 32)} if draft else {})
     for name in [name for name in tensors if "_proj" in name]:
-        tensors[name], tensors[f"{name}_scale_inv"] = block_by_block(tensors[name])
+        tensors[name], tensors[f"{name}_scale_inv"] = block_by_block(tensors[name], power_of_two=power_of_two)
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps(config | {"model_type": model_type, "quantization_config": SCHEME}))

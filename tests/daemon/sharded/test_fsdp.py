@@ -173,7 +173,7 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
     plain, streams = cluster.folder(), {f"{each}-{start[6:]}": cluster.folder() for each in ("hopper", "blackwell")}
     fp8, nvfp4 = streams.values()
     fp8_bases.deepseek().save_pretrained(plain)
-    fp8_bases.save_fp8_base(fp8, draft=True)
+    fp8_bases.save_fp8_base(fp8, draft=True, power_of_two=True)
     write_quantized(plain, nvfp4, "nvfp4")
     outgrown = "model.layers.1.self_attn.o_proj.weight_scale_2"
     edit_weights(nvfp4, lambda tensors: {outgrown: tensors[outgrown] / 3})

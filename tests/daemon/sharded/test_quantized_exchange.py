@@ -107,7 +107,9 @@ def test_stacked_experts_are_quantized_where_they_are(served, gatherer):
 
 def test_stacked_experts_in_block_fp8_equal_those_that_are_stored_one_by_one(served):
     folder, experts = served("fp8").directory, torch.randn(2, 256, 200).bfloat16()
-    values, scales = map(torch.stack, zip(*(block_by_block(each, 128) for each in experts), strict=True))
+    values, scales = map(
+        torch.stack, zip(*(block_by_block(each, 128, power_of_two=True) for each in experts), strict=True)
+    )
     stored = {"experts.down_proj": values, "experts.down_proj_scale_inv": scales}
     save_file(stored, folder / "model.safetensors")
     reference, held = Reference(folder), tiles(experts, 2, random.Random(1), axis=1)
