@@ -600,8 +600,9 @@ class Worker(ABC):
                 path, resample = staged.relative.kept.folder, staged.relative.fed.sample
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
-            weights.follow_gains(staged.branches, self.open(path))
-            sample = resample(self.open(path))  # a reload may move parameters
+            checkpoint = self.open(path)
+            weights.follow_gains(staged.branches, checkpoint)
+            sample = resample(checkpoint)  # a reload may move parameters
         else:
             staged.refresh()
         _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives

@@ -30,6 +30,7 @@ class BlockFp8:
     side: int
     power_of_two: bool = False
     scales_dtype: str = "F32"
+    """Any other needs `power_of_two`, because it would round other scales."""
     packing = 1
 
     @property
@@ -45,8 +46,6 @@ class BlockFp8:
     def factors(self, peaks: torch.Tensor, _: float | None = None, /) -> torch.Tensor:
         """Return the gains that map these peaks into FP8."""
         gain = _power_of_two_gain(peaks) if self.power_of_two else _LARGEST / peaks
-        if self.scales_dtype != "F32":  # the values must match the rounded scale
-            gain = self.scales(gain).float().reciprocal()
         return gain.where(~gain.isinf(), 1.0)  # a block of zeros
 
     def values(
