@@ -44,8 +44,10 @@ class BlockFp8:
         return FP8, self.scales_dtype
 
     def factors(self, peaks: torch.Tensor, _: float | None = None, /) -> torch.Tensor:
-        """Return the gains that map these peaks into FP8."""
+        """Return the gains that map these peaks into FP8. Raises OverflowError if a scale does not fit its dtype."""
         gain = _power_of_two_gain(peaks) if self.power_of_two else _LARGEST / peaks
+        if self.scales_dtype == "F16" and self.scales(gain).isinf().any():
+            raise OverflowError("has a value that is too large for scales in FP16")
         return gain.where(~gain.isinf(), 1.0)  # a block of zeros
 
     def values(

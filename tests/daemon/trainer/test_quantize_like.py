@@ -238,6 +238,15 @@ def test_scales_of_block_fp8_become_powers_of_two(publisher, head, model, served
         publisher.publish_model(model, quantize_like=reference, fp8_power_of_two=True)
 
 
+def test_a_value_whose_block_scale_overflows_fp16_is_refused(publisher, model, served):
+    reference, name = served("fp8"), f"{QUERY}.weight_scale_inv"
+    edit(reference, {name: read_tensors(reference)[name].half()})
+    publisher.publish_model(model, quantize_like=reference)
+    model.get_submodule(QUERY).weight.data[0, 0] = 2e7
+    with pytest.raises(BadTensorError, match=r"q_proj\.weight' has a value that is too large"):
+        publisher.publish_model(model, quantize_like=reference)
+
+
 @pytest.mark.parametrize("source", ["model", "folder"])
 def test_what_training_does_not_produce_comes_from_the_served_checkpoint(
     publisher, head, model, served, tmp_path, source
