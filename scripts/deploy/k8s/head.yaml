@@ -41,7 +41,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: folders # gives the host directories to the daemon's user
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           command: ["/bin/sh", "-ec", "install -d -m 0750 -o 10001 -g 10001 /host/socket /host/slots"]
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
           securityContext:
@@ -54,7 +54,7 @@ spec:
             - {name: socket, mountPath: /host/socket}
             - {name: slots, mountPath: /host/slots}
         - name: init # keeps an existing home
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || patchswarm init']
           env: &environment
             - {name: PATCHSWARM_INIT_SITE, value: us-east/provider-a}
@@ -79,7 +79,7 @@ spec:
             - {name: checkpoints, mountPath: /checkpoints, readOnly: true}
       containers:
         - name: daemon
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           env: *environment
           envFrom:
             - secretRef: {name: patchswarm-mirror, optional: true} # credentials of a mirror, if there is one

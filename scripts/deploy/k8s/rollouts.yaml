@@ -33,7 +33,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: folders # gives the host directories to the daemon's user
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           command: ["/bin/sh", "-ec", "install -d -m 0750 -o 10001 -g 10001 /host/home /host/slots"]
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
           securityContext:
@@ -46,7 +46,7 @@ spec:
             - {name: home, mountPath: /host/home}
             - {name: slots, mountPath: /host/slots}
         - name: join # keeps an existing home
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || patchswarm join - <"/run/join/token"']
           env: &environment
             - name: HOST_IP
@@ -69,7 +69,7 @@ spec:
             - {name: join, mountPath: /run/join, readOnly: true}
       containers:
         - name: daemon
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           env: *environment
           envFrom:
             - secretRef: {name: patchswarm-mirror, optional: true} # credentials of a mirror, if there is one

@@ -55,7 +55,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: serve
-          image: patchswarm-vllm:0.4.0.dev0 # from Containerfile.engine
+          image: patchswarm-vllm:0.4.0 # from Containerfile.engine
           args:
             - --site=us-east/provider-a
             - --stream=qwen

@@ -12,7 +12,7 @@ spec:
             preStop: # requests in the tunnels need the daemon until the router's --grace is over
               exec: {command: [sleep, "30"]}
         - name: route
-          image: patchswarm:0.4.0.dev0
+          image: patchswarm:0.4.0
           command:
             - /bin/sh
             - -ec
