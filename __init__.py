@@ -1,6 +1,6 @@
 """Deliver a trainer's weights to every rollout host, bit for bit.
 
-`__all__` and the modules of `patchswarm.integrations` are the public API, which docs/python-api.md describes.
+`__all__` and the modules of `patchswarm.integrations` are the public API, which docs/reference/python-api.md describes.
 Everything else is internal. The names load on first use, so importing the package imports no third-party module.
 """
 

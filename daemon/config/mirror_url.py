@@ -12,7 +12,9 @@ WEB: Final = ("http", "https")
 
 SCHEMES: Final = ("s3", "gs", "az", "file", *WEB)
 
-_HAS_CREDENTIALS: Final = "url holds credentials or a query: set credentials in the environment (docs/mirror.md)"
+_HAS_CREDENTIALS: Final = (
+    "url holds credentials or a query: set credentials in the environment (docs/reference/mirror.md)"
+)
 _AWS_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _ENDPOINT_VARIABLES: Final = {
     "s3": ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),

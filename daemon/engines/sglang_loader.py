@@ -2,7 +2,7 @@
 
 Start SGLang with `--custom-weight-loader patchswarm.daemon.engines.sglang_loader.load`. Send the body from
 `request` to /update_weights_from_tensor, between /begin_weight_update and /end_weight_update. `sglang_plugin` turns
-the loader's exceptions into failed requests. docs/engines.md has the whole sequence.
+the loader's exceptions into failed requests. docs/reference/engines.md has the whole sequence.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class GatewayError(DaemonError):
 class InvalidConstraintError(GatewayError):
     """`weight_version` or one of its headers is malformed."""
 
-    remedy = "write it as docs/gateway.md shows"
+    remedy = "write it as docs/reference/gateway.md shows"
     status = 400
     exit = Exit.BAD_INPUT
 

@@ -40,7 +40,7 @@ _STATUS: Final = re.compile(r"status code: (\d{3}[ A-Za-z]*)")
 class BucketError(DaemonError):
     """A request to the store failed."""
 
-    remedy = "check mirror.url and the store's environment variables (docs/mirror.md)"
+    remedy = "check mirror.url and the store's environment variables (docs/reference/mirror.md)"
 
 
 class NotThereError(BucketError):

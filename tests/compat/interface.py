@@ -98,7 +98,7 @@ def manual():
 
 def offered_names():
     """Return the names that the manual and the entry points offer, by module."""
-    text, page = manual(), (package_root() / "docs/python-api.md").read_text()
+    text, page = manual(), (package_root() / "docs/reference/python-api.md").read_text()
     names, hooks = page.partition("## Public names")[2].split("### Framework hooks")
     offered = {"patchswarm": {"__version__"}}
     for cell in re.findall(r"^\| (`.*?) \|", names, re.MULTILINE):

@@ -25,7 +25,7 @@ class Read:
 WALKS = ("README.md", "docs/tutorial.md")
 """Pages whose blocks are pasted into one shell, starting from nothing."""
 
-TALES = ("docs/gateway.md", "docs/operations.md")
+TALES = ("docs/reference/gateway.md", "docs/operations.md")
 """Pages whose blocks are run by a test that knows what happens between them."""
 
 EXAMPLES = {
@@ -33,11 +33,11 @@ EXAMPLES = {
     "docs/frameworks/prime-rl.md",
     "docs/frameworks/skyrl.md",
     "docs/frameworks/trl.md",
-    "docs/http-api.md",
+    "docs/reference/http-api.md",
     "docs/patch-size.md",
-    "docs/python-api.md",
+    "docs/reference/python-api.md",
     "docs/sharded-publishing.md",
-    "docs/streams.md",
+    "docs/reference/streams.md",
     "docs/trainers.md",
 }
 """Pages whose blocks are run beside a head that has versions."""
@@ -89,7 +89,9 @@ SHELL = {
         "sudo systemctl": Read("needs systemd", _INSTALL),
         "export PATCHSWARM_JOIN_TOKEN": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
     },
-    "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
+    "docs/reference/engines.md": dict.fromkeys(
+        ("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))
+    ),
     "docs/frameworks/openrlhf.md": {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
@@ -128,13 +130,13 @@ SHELL = {
         "python3 -m verl.trainer.main_ppo ...": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl.trainer.main_ppo \\": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
     },
-    "docs/gateway.md": {
+    "docs/reference/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
         "curl": Run(),
         "# on the first host": Read("needs two hosts", ("tests/daemon/gateway/test_group.py",)),
     },
-    "docs/http-api.md": {"export SOCKET": Run()},
-    "docs/mirror.md": {"pip": Read("the tests run in such an environment", _PACKAGING)},
+    "docs/reference/http-api.md": {"export SOCKET": Run()},
+    "docs/reference/mirror.md": {"pip": Read("the tests run in such an environment", _PACKAGING)},
     "docs/operations.md": {
         "sudo scripts/install  ": Read("needs systemd", _INSTALL),
         "sudo sysctl": Read("changes the host's kernel"),
@@ -149,7 +151,7 @@ SHELL = {
         "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/service/test_fleet_service.py",)),
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
     },
-    "docs/router.md": {
+    "docs/reference/router.md": {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_tunnels.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
@@ -162,7 +164,7 @@ SHELL = {
         "scripts/simulate": Read("minutes", ("tests/simulation",)),
         "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
     },
-    "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
+    "docs/reference/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/patch-size.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
     "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},

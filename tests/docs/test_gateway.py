@@ -1,4 +1,4 @@
-"""docs/gateway.md's commands bring an engine to a version, and its request is answered with that version's weights."""
+"""The gateway page's commands bring an engine to a version, and its request is answered with that version's weights."""
 
 import asyncio
 import json
@@ -15,7 +15,9 @@ from .markdown import Page
 from .plan import Run, plan_of
 
 TO_RUN = [
-    block for block in Page("docs/gateway.md").blocks if block.language == "sh" and isinstance(plan_of(block), Run)
+    block
+    for block in Page("docs/reference/gateway.md").blocks
+    if block.language == "sh" and isinstance(plan_of(block), Run)
 ]
 
 

@@ -1,4 +1,4 @@
-"""The public API is what `patchswarm.__all__` and docs/python-api.md say, and nothing that users need is left out."""
+"""The public API is what `patchswarm.__all__` and its reference page say, and nothing that users need is left out."""
 
 import dataclasses
 import inspect
@@ -17,7 +17,7 @@ from patchswarm.protocol.wire.manifest import CheckResult
 
 from .markdown import ROOT, pages
 
-PAGE = (ROOT / "docs" / "python-api.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "python-api.md").read_text()
 PUBLIC = {name: getattr(patchswarm, name) for name in patchswarm.__all__}
 
 

@@ -17,7 +17,7 @@ SOURCE = re.sub(r'"\s*f?"', "", "".join(path.read_text() for path in sorted((ROO
 
 @pytest.mark.parametrize("endpoint", endpoints(None, None), ids=lambda endpoint: f"{endpoint.method} {endpoint.path}")
 def test_an_endpoint_has_its_line(endpoint):
-    text = (ROOT / "docs" / "http-api.md").read_text() + (ROOT / "docs" / "operations.md").read_text()
+    text = (ROOT / "docs" / "reference" / "http-api.md").read_text() + (ROOT / "docs" / "operations.md").read_text()
     path = re.sub(r":[^}]*}", "}", endpoint.path)
     assert re.search(re.escape(path.removeprefix("/v1/streams/{stream}") or path) + r"[`?, ]", text)
 

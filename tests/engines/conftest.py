@@ -298,7 +298,7 @@ class Rig:
         return await host.Gateway(self.engine.url, self.gateway.session, None).ask(path, body, headers=HEADERS)
 
     async def transfer(self, start, end):
-        """Apply a delta through vLLM's weight transfer routes, as docs/engines.md lists them."""
+        """Apply a delta through vLLM's weight transfer routes, as docs/reference/engines.md lists them."""
         for path, body in [
             (
                 "/init_weight_transfer_engine",

@@ -1,7 +1,7 @@
 """Find the tensors that a model's modules can reach through containers, helper objects and callables.
 
 The search is breadth-first and opens each object once, so a shared object belongs to the nearest module. It reads what
-objects store, and runs none of their properties or iterators. docs/engines.md lists what it cannot find.
+objects store, and runs none of their properties or iterators. docs/reference/engines.md lists what it cannot find.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Apply deltas through vLLM's weight transfer API, without the gateway.
 
-Start vLLM with `--weight-transfer-config '{"backend": "patchswarm"}'`; docs/engines.md lists the calls. If one rank
-refuses a delta, others may have applied it, so reload in full before resuming.
+Start vLLM with `--weight-transfer-config '{"backend": "patchswarm"}'`; docs/reference/engines.md lists the calls.
+If one rank refuses a delta, others may have applied it, so reload in full before resuming.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class Evidence:
         return {each.stream: each.applied.version for each in status.streams if each.applied} if status else {}
 
     def may_drain(self, request: Request, stream: str, served: int) -> bool:
-        """Return whether docs/gateway.md lets a stream's next update, from version `served`, wait for a request."""
+        """Return whether the manual lets a stream's next update, from version `served`, wait for a request."""
         newer = self.world.versions[stream][served + 1 :]
         if self.has_unkeyed or self.faults.suffered & _FLUSHING or (stream == MODEL and self.world.scenario.quiesce):
             return bool(newer)

@@ -1,4 +1,4 @@
-"""Check that a pause lasts until its holder ends it, with the exceptions of docs/trainer-calls.md."""
+"""Check that a pause lasts until its holder ends it, with the exceptions of docs/reference/trainer-calls.md."""
 
 from __future__ import annotations
 
