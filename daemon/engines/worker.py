@@ -486,6 +486,8 @@ class Worker(ABC):
         branches = weights.branching(changed, writes)
         reloaded = weights.to_reload(delta, branches)
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
+        if not (changed or reloaded):  # as when a trainer starts: a check would cover no tensor, and cost a reload
+            return _Staged(writes, sample, [], reloaded, changed, set(), (), lambda: None, relative, branches)
         uncompared = check.uncompared(changed, reload=bool(reloaded))
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
         derivations = [each for each in weights.derivations(changed | reloaded) if each not in branches]
@@ -560,7 +562,7 @@ class Worker(ABC):
         calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep, after_delta=True)
         if not command.check:
             self._apply(self._map, staged, path, reload=command.reload)
-            if not staged.uncompared and self._check.has_new_caches():
+            if staged.changed and not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
             if command.reload and path and (self._probe_again(self._map) or staged.branches):
                 return calibrate(self.open(path), command.manifest, lambda: None)

@@ -107,7 +107,7 @@ class DeltaCheck:
         return sorted(self._findings.stale)
 
     def uncompared(self, tensors: Collection[str], *, reload: bool) -> set[str]:
-        """Return the kinds of change in a delta that no comparison has covered. The first delta always has one."""
+        """Return the kinds of change in a delta that no comparison has covered. The first step always has one."""
         kinds = self._name_kinds(tensors, self._deriving(tensors), reload=reload)
         return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
 
