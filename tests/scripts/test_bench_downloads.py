@@ -69,7 +69,7 @@ def test_codec_beside_arc(tiny_model, monkeypatch, file):
     assert found.keys() > {"fp8", "mxfp8", "nvfp4", "nvfp4_recomputed", "mxfp4", "int4"}
     assert found["nvfp4"]["patchswarm"]["rescaled share"] == 0
     assert 0 < report["recomputed global scales"]["chance"] < 0.01
-    assert list(found["BF16"]) == ["patchswarm", "arc_v2", "arc_v3", "xor_zstd"]
+    assert list(found["BF16"]) == ["patchswarm", "four bands", "arc_v2", "arc_v3", "xor_zstd"]
 
 
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])

@@ -154,8 +154,8 @@ def train(folder: Path, measured: int, peaks: list[Any]) -> Iterator[Path]:
             yield path
 
 
-def encode_ours(old: Path, new: Path, work: Path) -> Patch:
-    """Run the daemon's encoder, with its hashing and its check by decoding."""
+def encode_ours(old: Path, new: Path, work: Path, bands: int = 1) -> Patch:
+    """Run the daemon's encoder, with its hashing and its check by decoding. Hosts under `serve` get one band."""
     store = ChunkStore(work / "chunks")
     with scan(new) as source:
         layout = source.layout
@@ -168,7 +168,7 @@ def encode_ours(old: Path, new: Path, work: Path) -> Patch:
             seal=lambda _, contents: contents,
             made=lambda _: None,
             advanced=lambda _: None,
-            codec=CodecOptions(),
+            codec=CodecOptions(bands=bands),
             job_bytes=job_bytes,
             chunk_bytes=chunk_bytes,
             threads=1,
@@ -248,7 +248,8 @@ def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
         work = Path(folder)
         peaks: list[Any] = []
         for old, new in pairwise(train(work, 1 if quick else 3, peaks)):
-            cases = compare({**OURS, **ARC, "xor_zstd": encode_xor}, old / "BF16", new / "BF16", work)
+            codecs = {**OURS, "four bands": partial(encode_ours, bands=4), **ARC, "xor_zstd": encode_xor}
+            cases = compare(codecs, old / "BF16", new / "BF16", work)
             others = {"FP32": compare(OURS, old / "FP32", new / "FP32", work)}
             for form in (*QUANTIZED, RECOMPUTED):
                 pair = quantize(old, form, work / "start"), quantize(new, form, work / "start")
