@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from ..slices import aside
 from .device_memory import Memory
 from .sums import torch_kernel
-from .sums.plan import ADDRESS, PLAN, Plan, Plans, Sums
+from .sums.plan import ADDRESS, PLAN, ReadPlan, ReadPlans, Sums
 from .sums.sweep import UNIT_COST
 from .table import PlacementTable
 from .tracing import INTEGERS, Axis, Indices
@@ -41,12 +41,12 @@ _TEST_BYTES: Final = 1024
 _TEST_INDICES: Final = 32
 """So many elements of each tensor are accessed, because torch may have other kernels for a few."""
 _TEST_PLANS: Final = (
-    (Plan((Axis(1 << 31, 80, 8), Axis(1, 111, 4)), 16, 16), 16),
-    (Plan((Axis(1, 5, 192), Axis(20, 3, 64), Axis(5, 4, 16)), 64, 64), 64),
-    (Plan((Axis(1, 99, 2),), 8, 8), 4),
-    (Plan((Axis(1, 33, 3),), 4, 4, offsets=(0, 101, 0, 500), fields=2), 8),
-    (Plan((Axis(1, 33, 8),), 32, 16, shift=16, zeros=1), 16),
-    (Plan((Axis(1, 33, 8),), 32, 16, widened=(torch.int16, torch.int32)), 16),
+    (ReadPlan((Axis(1 << 31, 80, 8), Axis(1, 111, 4)), 16, 16), 16),
+    (ReadPlan((Axis(1, 5, 192), Axis(20, 3, 64), Axis(5, 4, 16)), 64, 64), 64),
+    (ReadPlan((Axis(1, 99, 2),), 8, 8), 4),
+    (ReadPlan((Axis(1, 33, 3),), 4, 4, offsets=(0, 101, 0, 500), fields=2), 8),
+    (ReadPlan((Axis(1, 33, 8),), 32, 16, shift=16, zeros=1), 16),
+    (ReadPlan((Axis(1, 33, 8),), 32, 16, widened=(torch.int16, torch.int32)), 16),
 )
 """Plans with their elements' bits. They take every branch of the kernels, and the first takes two Triton programs."""
 
@@ -95,7 +95,7 @@ class Devices:
         costs = np.array([known.get(home, _COSTS["torch"]) for home in homes], np.int64).reshape(-1, 2)
         return costs[table.parameter, np.asarray(widened, np.int64)]
 
-    def sums(self, memory: Memory, owners: Indices, work: Indices, plans: Plans, slots: int) -> Sums:
+    def sums(self, memory: Memory, owners: Indices, work: Indices, plans: ReadPlans, slots: int) -> Sums:
         """Return the sums in `slots` slots, which are all that is downloaded.
 
         Each row's address counts from the parameter of `memory` that `owners` gives.
@@ -115,7 +115,7 @@ class Devices:
         self._paths = self._paths | {device: path}  # other threads may be reading it
 
 
-def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: Plans, slots: int) -> Sums:
+def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: ReadPlans, slots: int) -> Sums:
     """Sum rows that are on one device."""
     spans, work = memory.span_of[owners], work.copy()
     work[:, ADDRESS] += 2 * memory.offsets[owners]
@@ -196,7 +196,7 @@ def _flat_view_works(device: torch.device, parameters: Sequence[torch.Tensor]) -
 
 def _kernel_works(kernel: Kernel, device: torch.device) -> bool:
     """Compare a kernel with the CPU's on scratch data."""
-    data, plans = _test_data(), Plans(plan for plan, _ in _TEST_PLANS)
+    data, plans = _test_data(), ReadPlans(plan for plan, _ in _TEST_PLANS)
     work = np.array([(16, 7, n, 1, plan.axes[0].size, bits, n // 2) for n, (plan, bits) in enumerate(_TEST_PLANS)])
     task = np.zeros(len(work), np.int64), work, plans, len(work)
     with aside():  # compiling takes seconds

@@ -22,7 +22,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format
 from .devices import Devices
 from .parameter_patcher import Elements, Group, Patcher
-from .sums.plan import Plan, Plans, Sums, by_target
+from .sums.plan import ReadPlan, ReadPlans, Sums, by_target
 from .sums.sweep import Cursor, Sweep
 from .sums.torch_kernel import narrowed
 from .table import Kind, offsets
@@ -89,10 +89,10 @@ def _stored(kind: Kind) -> torch.dtype:
     return kind.field.dtype if kind.field else kind.target
 
 
-def _plan(axes: Sequence[Axis], kind: Kind, form: Form) -> Plan:
+def _plan(axes: Sequence[Axis], kind: Kind, form: Form) -> ReadPlan:
     nibbles, width, cast = kind.bits // 4, min(kind.bits, 8 * kind.source.itemsize), (kind.source, _stored(kind))
     places = tuple((form.offsets * nibbles).ravel().tolist())
-    plan = Plan(by_target(axes, nibbles), kind.bits, width, offsets=places, fields=len(form.fields))
+    plan = ReadPlan(by_target(axes, nibbles), kind.bits, width, offsets=places, fields=len(form.fields))
     if cast == (torch.bfloat16, torch.float32):
         return plan._replace(shift=16, zeros=0xFFFF)
     return plan._replace(widened=cast) if width < kind.bits else plan
@@ -204,7 +204,7 @@ class Readback:
         self._forms, self._form = list(forms), np.array(numbers, np.int64)
         pairs, self._plan = np.unique(table.shape * len(forms) + self._form, return_inverse=True)
         alike = [(table.shapes[pair // len(forms)], self._forms[pair % len(forms)]) for pair in pairs.tolist()]
-        self._plans = plans = Plans(_plan(shape.axes, table.kinds[shape.kind], form) for shape, form in alike)
+        self._plans = plans = ReadPlans(_plan(shape.axes, table.kinds[shape.kind], form) for shape, form in alike)
         columns = [(each.axes[0].size, each.layer * len(each.offsets), each.unit // 4) for each in plans.each]
         lengths, layers, nibbles = np.array(columns, np.int64)[self._plan].T
         self._addresses = table.target_offset * nibbles

@@ -20,7 +20,7 @@ import torch
 from ....storage.cgroup import cpu_quota
 from .device_memory import Memory
 from .devices import Devices
-from .sums.plan import ADDRESS, BEGIN, BITS, END, PLAN, Plan, Plans, Sums, by_target
+from .sums.plan import ADDRESS, BEGIN, BITS, END, PLAN, ReadPlan, ReadPlans, Sums, by_target
 from .sums.sweep import UNIT_COST, Cursor, Sweep
 from .table import Kind, PlacementTable, Shape, merged, offsets
 from .tracing import Axis, Field, Indices
@@ -52,10 +52,10 @@ class Verified:
 class _Reading(NamedTuple):
     """Three plans that give the same sum for a shape."""
 
-    target: Plan
-    unaligned: Plan
+    target: ReadPlan
+    unaligned: ReadPlan
     """Like `target`, but it assembles each word from its elements."""
-    source: Plan
+    source: ReadPlan
     cast: Field | None
     """If the loader casts the values, `source` reads a contiguous copy that this field has cast."""
 
@@ -79,9 +79,9 @@ class _Reading(NamedTuple):
             sources = sorted([first, *merged(sorted(rest, reverse=True))], reverse=True)
             cut = sources.index(first)
         return cls(
-            Plan(axes, bits, bits, offsets=tuple(places[:, 0].tolist())),
-            Plan(axes, kind.bits, kind.bits, offsets=tuple(places.ravel().tolist()), fields=count),
-            Plan(tuple(sources), 4 * stored * count, bits, field.shift, cut=cut),
+            ReadPlan(axes, bits, bits, offsets=tuple(places[:, 0].tolist())),
+            ReadPlan(axes, kind.bits, kind.bits, offsets=tuple(places.ravel().tolist()), fields=count),
+            ReadPlan(tuple(sources), 4 * stored * count, bits, field.shift, cut=cut),
             cast,
         )
 
@@ -96,8 +96,8 @@ class Verifier:
         self._table, self._memory, self._devices = table, memory, devices
         self._names = list(table.tensors)
         self._readings = readings = [_Reading.of(shape, table.kinds[shape.kind]) for shape in table.shapes]
-        self._targets = Plans(plan for each in readings for plan in (each.target, each.unaligned))
-        self._sources = Plans(each.source for each in readings)
+        self._targets = ReadPlans(plan for each in readings for plan in (each.target, each.unaligned))
+        self._sources = ReadPlans(each.source for each in readings)
         self._casts = np.array([each.cast is not None for each in readings], bool)
         self._word_bits = np.array([each.target.unit for each in readings], np.int64)
         self._unit_bits = np.array([kind.bits for kind in table.kinds], np.int64)

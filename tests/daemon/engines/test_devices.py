@@ -15,7 +15,7 @@ from patchswarm.daemon.engines.placement import devices
 from patchswarm.daemon.engines.placement.device_memory import Memory
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.placement.sums import torch_kernel
-from patchswarm.daemon.engines.placement.sums.plan import Plan, Plans
+from patchswarm.daemon.engines.placement.sums.plan import ReadPlan, ReadPlans
 from patchswarm.daemon.engines.placement.tracing import Axis
 from patchswarm.protocol.codec.hashing.element_sum import term
 
@@ -32,7 +32,7 @@ def random_plan(random, unit):
     axes = [Axis(int(random.integers(1 << 34)), int(size), int(random.integers(1, 4)) * unit // 4) for size in sizes]
     offsets = random.integers(3, size=fields * random.choice([1, 1, 3])) * unit // 4
     shift = int(random.integers(unit - width + 1))
-    return Plan(tuple(axes), unit, width, shift, min(shift, 1), (0, *offsets[1:].tolist()), fields)
+    return ReadPlan(tuple(axes), unit, width, shift, min(shift, 1), (0, *offsets[1:].tolist()), fields)
 
 
 def defined_sum(memory, plan, address, position, begin, bits):
@@ -52,7 +52,7 @@ def defined_sum(memory, plan, address, position, begin, bits):
 def compare_with_the_definition(kernel, device):
     random = np.random.default_rng(1)
     data = random.integers(256, size=1024, dtype=np.uint8)
-    plans = Plans(random_plan(random, unit) for unit in [4, 8, 16, 32, 64] * 8)
+    plans = ReadPlans(random_plan(random, unit) for unit in [4, 8, 16, 32, 64] * 8)
     work, expected = [], [0] * 30
     for number, plan in enumerate(plans.each):
         bits, end = int(random.choice([4, plan.fields * plan.width])), plan.axes[0].size

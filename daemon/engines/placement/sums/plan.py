@@ -27,7 +27,7 @@ HEADER: Final = 8
 """The numbers of an encoded plan that precede its axes and offsets."""
 
 
-class Plan(NamedTuple):
+class ReadPlan(NamedTuple):
     """How to read values. Each copy that differs from the first, and each impossible unit, adds 1 to spoil the sum."""
 
     axes: tuple[Axis, ...]
@@ -58,10 +58,10 @@ class Plan(NamedTuple):
         return [*header, *(number for axis in self.axes for number in axis), *self.offsets]
 
 
-class Plans:
+class ReadPlans:
     """Numbered plans, also as arrays."""
 
-    def __init__(self, plans: Iterable[Plan]) -> None:
+    def __init__(self, plans: Iterable[ReadPlan]) -> None:
         self.each = list(plans)
         encoded = [each.encode() for each in self.each]
         starts = np.cumsum([len(encoded), *map(len, encoded)])[:-1]

@@ -12,14 +12,14 @@ import numpy as np
 import torch
 
 from ..tracing import INTEGERS, Indices, as_integers
-from .plan import ADDRESS, BEGIN, BITS, END, PLAN, POSITION, SLOT, Plan, Plans
+from .plan import ADDRESS, BEGIN, BITS, END, PLAN, POSITION, SLOT, ReadPlan, ReadPlans
 
 _BLOCK: Final = 1 << 20
 """The most units that are read at once. Each takes up to 64 bytes of the device's memory."""
 _GAMMA, _FIRST, _SECOND = (each - 2**64 for each in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
 
 
-def add_sums(span: torch.Tensor, work: Indices, plans: Plans, out: torch.Tensor) -> None:
+def add_sums(span: torch.Tensor, work: Indices, plans: ReadPlans, out: torch.Tensor) -> None:
     """Add the sum of each row of `work` to its slot of `out`, which is int64. Addresses count from the span's start.
 
     The arithmetic runs on the device of `out`. On a full device it runs in smaller blocks.
@@ -48,7 +48,9 @@ def narrowed(held: torch.Tensor, source: torch.dtype, stored: torch.dtype) -> tu
     return as_integers(values), as_integers(values.to(stored)) != held
 
 
-def _sum_rows(span: torch.Tensor, rows: torch.Tensor, plan: Plan, values: range, bits: int, block: int) -> torch.Tensor:
+def _sum_rows(
+    span: torch.Tensor, rows: torch.Tensor, plan: ReadPlan, values: range, bits: int, block: int
+) -> torch.Tensor:
     """Return the sum of each row over some values, which are numbered along the plan's axes."""
     sums = rows.new_zeros(len(rows))
     offsets = rows.new_zeros(1) if plan.offsets == (0,) else torch.tensor(plan.offsets, device=rows.device)
@@ -70,7 +72,7 @@ def _sum_rows(span: torch.Tensor, rows: torch.Tensor, plan: Plan, values: range,
     return sums
 
 
-def _locate(plan: Plan, ordinals: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _locate(plan: ReadPlan, ordinals: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     positions, places = torch.zeros_like(ordinals), torch.zeros_like(ordinals)
     for axis in reversed(plan.axes):
         coordinates = ordinals % axis.size
@@ -80,7 +82,7 @@ def _locate(plan: Plan, ordinals: torch.Tensor) -> tuple[torch.Tensor, torch.Ten
     return positions, places
 
 
-def _read(span: torch.Tensor, addresses: torch.Tensor, plan: Plan, total: torch.Tensor) -> torch.Tensor:
+def _read(span: torch.Tensor, addresses: torch.Tensor, plan: ReadPlan, total: torch.Tensor) -> torch.Tensor:
     """Return (rows, values) from addresses of (rows, values, offsets). Add what spoils each row to `total`."""
     size = max(1, plan.unit // 8)
     units = span[: len(span) // size * size].view(INTEGERS[size])

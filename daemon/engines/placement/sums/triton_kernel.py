@@ -13,7 +13,7 @@ import triton.language as tl
 
 from ..tracing import Indices
 from . import plan as layout
-from .plan import Plans
+from .plan import ReadPlans
 
 _VALUES: Final = 1 << 13
 """How many values one program sums."""
@@ -24,7 +24,7 @@ _ADDRESS, _POSITION, _PLAN, _BEGIN, _END, _BITS, _SLOT, _FIRST_PROGRAM, _COLUMNS
 _AXES, _OFFSETS, _FIELDS, _UNIT, _SHIFT, _WIDTH, _ZEROS = map(tl.constexpr, range(7))
 
 
-def add_sums(work: Indices, plans: Plans, out: torch.Tensor) -> None:
+def add_sums(work: Indices, plans: ReadPlans, out: torch.Tensor) -> None:
     """Add the sum of each row of `work` to its slot of `out`, which is int64. The addresses are on its device."""
     rows = np.c_[work, np.zeros(len(work), np.int64)]
     rows[:, [layout.BEGIN, layout.END]] *= plans.layers[work[:, layout.PLAN], None]
