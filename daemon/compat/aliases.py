@@ -587,7 +587,7 @@ ALIASES: Final = {
     "daemon.decommission": _to("daemon.admin.decommission"),
     "daemon.gateway.follower": _to("daemon.gateway.update.follower"),
     "daemon.gateway.group_lease": _to("daemon.gateway.update.group_lease"),
-    "daemon.gateway.loader": _to("daemon.gateway.update.loader"),
+    "daemon.gateway.loader": _to("daemon.gateway.update.loader", Plan="LoadPlan"),
     "daemon.gateway.proxy": _to("daemon.gateway.proxy.proxy", "daemon.compat.gateway"),
     "daemon.gateway.request": _to("daemon.gateway.proxy.request"),
     "daemon.gateway.request_body": _to("daemon.gateway.proxy.request_body"),

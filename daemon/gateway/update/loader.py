@@ -83,7 +83,7 @@ class WeightsDifferError(EngineError):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class LoadPlan:
     """How a version is loaded, and why."""
 
     method: Literal["delta", "full", "adapter"]
@@ -238,7 +238,7 @@ class Loader:
 
     async def plan(
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
-    ) -> Plan:
+    ) -> LoadPlan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
 
         `after_doubts` are the doubts about the engine's present version that its weights are clear of. With
@@ -247,7 +247,7 @@ class Loader:
         """
         if load.adapter:
             await self._check_adapter(load)
-            return Plan("adapter")
+            return LoadPlan("adapter")
         if self.vet:
             await self.vet(load)
         if load.before is None:
@@ -262,7 +262,7 @@ class Loader:
 
     async def plan_without_files(
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
-    ) -> Plan | None:
+    ) -> LoadPlan | None:
         """Stage a delta for a `load` that has no path. Returns None, and sets `files_reason`, if it needs the files.
 
         A `relative` delta is proven here. Raises WeightsDifferError if that fails: the engine then holds no known
@@ -282,7 +282,7 @@ class Loader:
             self.files_reason = plan.reason
         return None if self.files_reason else plan
 
-    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool) -> Plan:
+    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool) -> LoadPlan:
         if self._no_plugin and self.mode == "delta":
             remedy = "install patchswarm in the engine's environment, or use --update auto"
             raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
@@ -301,9 +301,9 @@ class Loader:
                     causes.append(error.args[0])
             reason = f"the delta is not available: {'; '.join(dict.fromkeys(causes))}"
         await self._check(load)
-        return Plan("full", reason)
+        return LoadPlan("full", reason)
 
-    async def apply_delta(self, load: Load, plan: Plan) -> None:
+    async def apply_delta(self, load: Load, plan: LoadPlan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
         self._note_load(replies)
@@ -435,7 +435,7 @@ class Loader:
 
     async def _stage(
         self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool = False
-    ) -> Plan:
+    ) -> LoadPlan:
         assert load.before is not None
         limit_s = max(self._timeout_s, self._engine.limits.load_s if isinstance(self._engine, HttpEngine) else 0.0)
         command = Stage(
@@ -478,9 +478,9 @@ class Loader:
             check = self.layout_due or not await self.shared_check.covers(replies)
         if repacked := max(reply.repacked for reply in replies):
             reason = f"{repacked} tensors that the engine repacks are reloaded"
-            return Plan("delta", reason, reload=True, check=check, relative=relative)
+            return LoadPlan("delta", reason, reload=True, check=check, relative=relative)
         keep_cache = not check and all(reply.text_only for reply in replies)
-        return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check, relative=relative)
+        return LoadPlan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check, relative=relative)
 
     async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
         """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""

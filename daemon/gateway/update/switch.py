@@ -38,7 +38,7 @@ from .checks.slot_health import SlotHealth
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import DAEMON_DOWN
-from .loader import Plan, VersionRefusedError
+from .loader import LoadPlan, VersionRefusedError
 from .pause import PauseControl
 from .prefix_cache import PrefixCache
 from .turns import Turns
@@ -163,14 +163,14 @@ class VersionSwitch:
         rare = {name: value for name in ("relative", "files_reason") if (value := getattr(report, name))}
         _log.info("moved", **fields, paused_s=round(report.paused_s, 3), **rare)
 
-    def _reloaded_share(self, plan: Plan) -> float:
+    def _reloaded_share(self, plan: LoadPlan) -> float:
         """Return how much of the model a plan reloads at most. Half is a guess, for a plugin that does not say."""
         if plan.method == "full" or plan.check:
             return 1.0
         layout = self._loader.layout
         return plan.reload * (1 - layout.patched_bytes / max(layout.total_bytes, 1) if layout else 0.5)
 
-    async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> Plan | None:
+    async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> LoadPlan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
         is_outdated = load.before.order >= load.applied.order if load.before else not load.path
         if is_outdated or self._state.doubters or (self._state.mismatches & {"files", "source"} and not load.adapter):
@@ -206,7 +206,7 @@ class VersionSwitch:
             await asyncio.sleep(self._context.watch_s)  # a brief fault should not cost the staging or the rebuild
         raise PutOffError
 
-    async def _may_keep_cache(self, load: Load, plan: Plan) -> bool:
+    async def _may_keep_cache(self, load: Load, plan: LoadPlan) -> bool:
         """Return whether the cached prefixes can outlive this update, if no request prevents it."""
         if load.adapter and self._state.streams[load.stream].lost:
             # Or each retry would make the other streams' requests prefill again. An older driver cannot keep them.
@@ -217,7 +217,7 @@ class VersionSwitch:
         return not reloads or await self._context.engine.reloads_with_cache()
 
     @contextlib.asynccontextmanager
-    async def _paused(self, load: Load, plan: Plan, *, may_keep: bool) -> AsyncIterator[tuple[Load, float]]:
+    async def _paused(self, load: Load, plan: LoadPlan, *, may_keep: bool) -> AsyncIterator[tuple[Load, float]]:
         """Drain, close the gate and pause. Gives `load` with what that has settled, and the time of the drain's end."""
         gate, engine = self._gate, self._context.engine
         drain = Drain.STREAM if load.adapter else Drain.ALL if self._quiesce or not engine.pauses else Drain.BROKEN
@@ -247,10 +247,10 @@ class VersionSwitch:
         self,
         version: VersionInfo,
         load: Load,
-        plan: Plan,
+        plan: LoadPlan,
         lease: AsyncLease | None,
         holds: contextlib.AsyncExitStack,
-    ) -> tuple[Load, Plan, int, frozenset[str]]:
+    ) -> tuple[Load, LoadPlan, int, frozenset[str]]:
         """Load until the engine confirms, then release the leases. A calibration gets a new one in `holds`.
 
         Returns the final load and plan, the attempts, and the doubts that a reload has cleared. Only a successful
@@ -271,7 +271,7 @@ class VersionSwitch:
                 break  # the leased files are damaged or unchecked
             try:
                 if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
-                    plan = Plan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
+                    plan = LoadPlan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
                     if lease is None:
                         lease = await holds.enter_async_context(self._group.holding(version))
                     load = replace(load, path=self._group.path_of(lease), keep_cache=False)
