@@ -34,7 +34,7 @@ _CROWD: Final = 8
 
 
 @dataclass(slots=True)
-class Plan:
+class BalancePlan:
     """Changes to make: limits and weights by server name, and by server ID how many sessions may leave."""
 
     limits: dict[str, int] = field(default_factory=dict)
@@ -120,11 +120,11 @@ class Balancer:
         """Let no request wait in the router until then."""
         self._open_until_s = until_s
 
-    def plan(self, stats: Stats, now_s: float) -> Plan:
+    def plan(self, stats: Stats, now_s: float) -> BalancePlan:
         """Return what to change."""
         if stats.balance not in {"load", "leastconn"}:
             self.first_limit = 0
-            return Plan()
+            return BalancePlan()
         self._hosts = {each.id: self._hosts.get(each.id) or _Host(each) for each in stats.servers}
         for server in stats.servers:
             self._hosts[server.id].observe(server, now_s)
@@ -140,7 +140,7 @@ class Balancer:
         is_open = now_s < self._open_until_s
         is_queueing = stats.balance == "load" and not is_open and all(each.report or each.seen.is_silent for each in up)
         self.first_limit = FIRST_LIMIT if is_queueing else UNLIMITED
-        plan = Plan(moves=self._moves([each for each in up if each.seen.id not in suspects], now_s))
+        plan = BalancePlan(moves=self._moves([each for each in up if each.seen.id not in suspects], now_s))
         for number, host in self._hosts.items():
             server = host.seen
             limit = min(host.limit, UNLIMITED) if is_queueing else UNLIMITED
