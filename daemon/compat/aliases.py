@@ -186,6 +186,8 @@ DOCUMENTED: Final = frozenset(
 _PLANS: Final = _to(
     "protocol.scheduler.plans",
     "protocol.scheduler.plan_parts",
+    Plan="DownloadPlan",
+    Plans="DownloadPlans",
     HOPE_S="FORWARD_WAIT_S",
     ROSTER_S="ASSIGNMENT_WAIT_S",
     MEETING_S="CONNECT_GRACE_S",

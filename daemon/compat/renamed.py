@@ -192,7 +192,7 @@ def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[st
                 part, name = _holder(self, members[old])
                 method, override = getattr(part, name), functools.partial(forwarder(old), self)
                 vars(override)["__overridden__"] = getattr(method, "__overridden__", method)
-                if hasattr(part, "__dict__"):  # the parts of a `Plan` have slots
+                if hasattr(part, "__dict__"):  # the parts of a `DownloadPlan` have slots
                     vars(part)[name] = override
 
         kind.__init__ = wrapper
@@ -523,7 +523,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
     },
     "protocol.scheduler.plans": {
-        "Plan": _Old(
+        "DownloadPlan": _Old(
             members="dealing=assignment deal=assign dealt=assigned dealt_to=assigned_to brought=imports "
             "handed=redirected allowed=requestable_from heard=note_offer to_come=prefetchable "
             "passed_on=expected_at_relays brings_instead=redirect came=note_arrival "
@@ -546,7 +546,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             "claimed_by failed claims progress_s began_s took_s most_took_s came_s patience_s deviation_s "
             "departed announced unreliable no_relay_since_s",
         ),
-        "Plans": _Old(
+        "DownloadPlans": _Old(
             members="of=update tidy=prune awaits_roster=awaits_assignment",
             arguments="links=peers series=patch",
         ),

@@ -16,7 +16,7 @@ from ..swarm.peer import FORWARD_WAIT_S, PeerState, offered_by
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import WARM_UP_S, steal
-from .plans import HORIZON, Plan, Plans
+from .plans import HORIZON, DownloadPlan, DownloadPlans
 from .prefetch import Prefetcher
 
 SLOW_NEIGHBOR_S: Final = 0.25
@@ -43,7 +43,7 @@ class Requester:
         self,
         peers: Mapping[int, PeerState],
         planner: ChainPlanner,
-        plans: Plans,
+        plans: DownloadPlans,
         uploader: Uploader,
         prefetcher: Prefetcher,
         emit: Callable[[Effect], None],
@@ -88,7 +88,9 @@ class Requester:
         self._request(peer, metadata, wanted, now_s)
         return bool(wanted or metadata)
 
-    def offers_by_distance(self, patch: PatchState, plan: Plan, *, origins: bool = True) -> tuple[ChunkSet, ChunkSet]:
+    def offers_by_distance(
+        self, patch: PatchState, plan: DownloadPlan, *, origins: bool = True
+    ) -> tuple[ChunkSet, ChunkSet]:
         """Return the chunks offered at this site, and those offered at remote sites other than the origin's.
 
         Doubtful peers are left out, and so are origins unless `origins` is set.
@@ -105,11 +107,11 @@ class Requester:
                 side.meta |= offered.meta
         return near, far
 
-    def offered_by_local_origins(self, patch: PatchState, plan: Plan) -> int:
+    def offered_by_local_origins(self, patch: PatchState, plan: DownloadPlan) -> int:
         """Return the data chunks that an origin at this site offers."""
         return self._offered_by(patch, lambda peer: self._is_local_origin(peer, plan))
 
-    def _is_local_origin(self, peer: PeerState, plan: Plan) -> bool:
+    def _is_local_origin(self, peer: PeerState, plan: DownloadPlan) -> bool:
         """Whether a peer is an origin at this site."""
         return peer.node in plan.origin.nodes and peer.site == self._site()
 
@@ -205,7 +207,9 @@ class Requester:
         if bits and peer.has_room():
             self._steal(peer, patch, plan, bits & ~far.data, now_s)
 
-    def _turns(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> tuple[int, int]:
+    def _turns(
+        self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int, now_s: float
+    ) -> tuple[int, int]:
         """Return which of the `bits` offered by a slow neighbor to request first, and which to leave to others for now.
 
         One node per chunk asks first and then forwards it; the others follow at intervals. Otherwise the slow neighbor
@@ -232,7 +236,7 @@ class Requester:
         )
         return first, left
 
-    def _left_to_local_origins(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int) -> int:
+    def _left_to_local_origins(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int) -> int:
         """Return the chunks offered by origins at this site that would deliver no later than the remote `peer`."""
         size = _size_of_one(patch, bits)
         wait_s = peer.wait_s(size)
@@ -241,7 +245,7 @@ class Requester:
             lambda other: self._is_local_origin(other, plan) and not other.is_doubtful and other.wait_s(size) <= wait_s,
         )
 
-    def _passed_on(self, patch: PatchState, plan: Plan) -> int:
+    def _passed_on(self, patch: PatchState, plan: DownloadPlan) -> int:
         """Return the chunks offered by remote peers that have delivered before. These need not come from the exit."""
         site = self._site()
         return self._offered_by(
@@ -254,7 +258,7 @@ class Requester:
             ),
         )
 
-    def _sooner_elsewhere(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> int:
+    def _sooner_elsewhere(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int, now_s: float) -> int:
         """Return chunks that another remote peer would deliver sooner than `peer`, even if that one is busy now.
 
         A cold connection needs many round trips for one chunk.
@@ -280,7 +284,7 @@ class Requester:
                 sooner |= theirs & ~(deferred.data if deferred else 0)
         return sooner
 
-    def _steal(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> None:
+    def _steal(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int, now_s: float) -> None:
         """Request chunks assigned to other relays that only the origin's site has, while `peer` has room."""
         offers = ((other.node, other.offers.advertised(patch.attempt)) for other in self._peers.values())
         held = {node: advertised.data if advertised else 0 for node, advertised in offers}
@@ -294,7 +298,7 @@ class Requester:
             self._tell_owner(plan, ordinal, claim)
             self.send_requests(peer, patch, 1 << ordinal, now_s)
 
-    def _tell_owner(self, plan: Plan, ordinal: int, claim: Claim) -> None:
+    def _tell_owner(self, plan: DownloadPlan, ordinal: int, claim: Claim) -> None:
         """Send a claim to the stolen chunk's assigned relay at another site, so that it prefetches from this node."""
         owner = plan.assignment.importer(ordinal) if plan.assignment else None
         for peer in self._peers.values():
@@ -335,7 +339,7 @@ def _size_of_one(patch: PatchState, bits: int) -> int:
     return patch.entry((bits & -bits).bit_length() - 1)[1]
 
 
-def _has_backlog(patch: PatchState, plan: Plan, now_s: float) -> bool:
+def _has_backlog(patch: PatchState, plan: DownloadPlan, now_s: float) -> bool:
     """Whether the pending requests would take over BACKLOG_S at the rate so far, which means that the link is full.
 
     Always False for a node outside the assignment, since no other node waits for its chunks.

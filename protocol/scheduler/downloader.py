@@ -39,7 +39,7 @@ from .endgame import RequestRebalancer
 from .failover import Failover
 from .head_relay import HeadRelay
 from .late_imports import LateImports
-from .plans import REFUSED_S, Plans
+from .plans import REFUSED_S, DownloadPlans
 from .prefetch import Prefetcher
 from .timeouts import RequestTimeouts
 
@@ -72,7 +72,7 @@ class Downloader:
         rng: Rng,
         inflight_limit: int | None = None,
     ) -> None:
-        self.plans = Plans(gossip, peers, node, self._local_site, emit)
+        self.plans = DownloadPlans(gossip, peers, node, self._local_site, emit)
         fanout = HaveFanout(gossip, self.plans, node)
         self.inventory = ChunkInventory(gossip, peers, emit, has, fanout, self._local_site)
         self.planner = ChainPlanner(gossip, peers, self.inventory.patches, emit, self._local_site)

@@ -18,7 +18,7 @@ from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import META_ORDINAL, Cancel
-from .plans import HORIZON, Plan, Plans
+from .plans import HORIZON, DownloadPlan, DownloadPlans
 from .relay_assignment import Assignment
 
 ENDGAME_S: Final = 0.5
@@ -72,12 +72,14 @@ FEW: Final = 4
 """A download is ending, and the link no longer full, when at most FEW chunks and 1/FEW of the patch are outstanding."""
 
 
-def _was_relieved(plan: Plan, assignment: Assignment) -> bool:
+def _was_relieved(plan: DownloadPlan, assignment: Assignment) -> bool:
     """Whether neighbors have claimed many of this relay's chunks. Such a relay is slow and does not help others."""
     return (plan.assigned_to(assignment.me) & bits_of(plan.takeovers.claimed_until_s)).bit_count() > SPARED_CHUNKS
 
 
-def steal(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> tuple[int | None, bool]:
+def steal(
+    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]
+) -> tuple[int | None, bool]:
     """Choose a chunk to take from the origin in place of the slowest relay. Returns (ordinal, needs a claim).
 
     `free` are the chunks that only the origin's site has and that are neither stored nor requested. Chunks of this
@@ -102,7 +104,9 @@ def steal(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes,
     return ordinal, ordinal is not None
 
 
-def _pick_from_slowest(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> int | None:
+def _pick_from_slowest(
+    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]
+) -> int | None:
     """Return a random chunk from the later half of what the slowest relay has left in `free`.
 
     That relay works from the front, and the random choice keeps several thieves apart. A relay that is almost done is
@@ -128,7 +132,7 @@ def _pick_from_slowest(plan: Plan, free: int, chance: Rng, now_s: float, held: M
 
 
 def _due_for_takeover(
-    plan: Plan, assignment: Assignment, ordinals: Iterable[int], relay: bytes, now_s: float
+    plan: DownloadPlan, assignment: Assignment, ordinals: Iterable[int], relay: bytes, now_s: float
 ) -> list[int]:
     """Return the chunks of `relay` for which this node's turn has come. Each neighbor starts with different ones."""
     return [
@@ -139,7 +143,7 @@ def _due_for_takeover(
     ]
 
 
-def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> list[int]:
+def relieve(plan: DownloadPlan, free: int, offered: int, home: int, now_s: float) -> list[int]:
     """Take over and return chunks of a slow relay at this site, once this relay has none left. The caller claims them.
 
     `free` are neither stored, requested nor available at this site. `offered` are available at remote sites other than
@@ -157,7 +161,7 @@ def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> lis
     return taken
 
 
-def _slowest(plan: Plan, assignment: Assignment, free: int, now_s: float) -> tuple[bytes, int]:
+def _slowest(plan: DownloadPlan, assignment: Assignment, free: int, now_s: float) -> tuple[bytes, int]:
     """Return the relay that needs longest for its remaining chunks, and those chunks.
 
     Nearly finished ones are spared.
@@ -171,7 +175,7 @@ def _slowest(plan: Plan, assignment: Assignment, free: int, now_s: float) -> tup
     return slowest
 
 
-def _work_of_neighbors(plan: Plan, assignment: Assignment, free: int) -> Iterator[tuple[bytes, int, int]]:
+def _work_of_neighbors(plan: DownloadPlan, assignment: Assignment, free: int) -> Iterator[tuple[bytes, int, int]]:
     """Yield (relay, its chunks in `free`, the number it has imported) for the other relays that a claim can reach."""
     by_others = bits_of(plan.takeovers.claimed_until_s) | plan.takeovers.taken
     for relay, column in plan.split_by_relay(assignment, plan.assigned):
@@ -179,7 +183,7 @@ def _work_of_neighbors(plan: Plan, assignment: Assignment, free: int) -> Iterato
             yield relay, free & column, (column & ~free & ~by_others).bit_count()
 
 
-def _share_of_slow_relays(plan: Plan, assignment: Assignment, free: int, now_s: float) -> list[int]:
+def _share_of_slow_relays(plan: DownloadPlan, assignment: Assignment, free: int, now_s: float) -> list[int]:
     """Return this node's share of the chunks that slow relays would need a long time for, at their rates so far."""
     passed_s = now_s - plan.progress.began_s
     if passed_s < WARM_UP_S:
@@ -210,7 +214,7 @@ class RequestRebalancer:
     def __init__(
         self,
         peers: Mapping[int, PeerState],
-        plans: Plans,
+        plans: DownloadPlans,
         emit: Callable[[Effect], None],
         site: Callable[[], str],
         send_requests: Callable[[PeerState, PatchState, int, float], None],
@@ -280,7 +284,7 @@ class RequestRebalancer:
         patch.asked.remove(pending.ordinal)
         patch.given_up.add(pending.ordinal)
 
-    def _soonest(self, patch: PatchState, plan: Plan, queued: _Queued, now_s: float) -> PeerState | None:
+    def _soonest(self, patch: PatchState, plan: DownloadPlan, queued: _Queued, now_s: float) -> PeerState | None:
         """Return the peer with room in its window that offers a chunk and would deliver it first.
 
         A transfer that has begun moves only to a neighbor, because its remaining bytes cross the WAN anyway. The last

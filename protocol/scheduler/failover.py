@@ -14,7 +14,7 @@ from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer, relieve
 from .plan_parts import CLAIM_S
-from .plans import BLOB_PATIENCE_S, HORIZON, Plan, Plans
+from .plans import BLOB_PATIENCE_S, HORIZON, DownloadPlan, DownloadPlans
 
 
 class Failover:
@@ -24,7 +24,7 @@ class Failover:
         self,
         inventory: ChunkInventory,
         peers: Mapping[int, PeerState],
-        plans: Plans,
+        plans: DownloadPlans,
         uploader: Uploader,
         requester: Requester,
         rebalancer: RequestRebalancer,
@@ -71,7 +71,7 @@ class Failover:
             if peer.node in failed:
                 peer.score.broke_offer(now_s)
 
-    def _untrusted(self, plan: Plan) -> frozenset[bytes]:
+    def _untrusted(self, plan: DownloadPlan) -> frozenset[bytes]:
         """Return the peers of this site that are not waited for.
 
         A relay skips only penalized peers, since it takes their chunks at once. Other nodes wait a few seconds first,
@@ -107,7 +107,7 @@ class Failover:
             self._claim(patch, yielded, RELEASED)  # nodes that cannot hear the winner still rely on this node
         return self._rebalancer.cancel_queued(patch, bits & ~plan.mine) or bool(released and bits & plan.mine)
 
-    def _on_stolen(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int) -> bool:
+    def _on_stolen(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int) -> bool:
         """Record that a remote relay stole chunks assigned to this node, and redirect the requests waiting for them."""
         stolen = list(plan.stolen(bits & patch.missing_data() & ~patch.asked.data, peer.node))
         for ordinal in stolen:

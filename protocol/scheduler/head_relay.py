@@ -15,7 +15,7 @@ from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState
 from ..wire.messages import Reach, Relay
-from .plans import Plans
+from .plans import DownloadPlans
 
 ISOLATED_S: Final = 3.0
 """How long a host waits that has no other way to a trainer node's site. It may still be connecting."""
@@ -28,7 +28,11 @@ class HeadRelay:
     """The host's side: decides when to send `Relay`."""
 
     def __init__(
-        self, peers: Mapping[int, PeerState], planner: ChainPlanner, plans: Plans, emit: Callable[[Effect], None]
+        self,
+        peers: Mapping[int, PeerState],
+        planner: ChainPlanner,
+        plans: DownloadPlans,
+        emit: Callable[[Effect], None],
     ) -> None:
         self._peers = peers
         self._planner = planner

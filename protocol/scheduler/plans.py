@@ -44,7 +44,7 @@ EXIT_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class Plan:
+class DownloadPlan:
     """The chunks of one patch that this node may download across sites, as bitmaps of ordinals.
 
     Without an assignment (a late joiner, an old patch) `late_imports.py` decides instead.
@@ -318,7 +318,7 @@ class Plan:
             self.health.failed.add(relay)
 
 
-class Plans:
+class DownloadPlans:
     """Two plans per patch, for its data and its metadata. `site()` returns the local site."""
 
     def __init__(
@@ -336,10 +336,10 @@ class Plans:
         self._site = site
         self.is_offline: Callable[[bytes], bool] = lambda _node: False
         """Tests whether a node is known to have stopped or crashed."""
-        self._plans: dict[bytes, tuple[Plan, Plan]] = {}  # by publish ID
+        self._plans: dict[bytes, tuple[DownloadPlan, DownloadPlan]] = {}  # by publish ID
         self._assignment_due_s: dict[bytes, float] = {}  # publish ID -> end of the wait for its assignment
 
-    def get(self, attempt: bytes) -> tuple[Plan, Plan] | None:
+    def get(self, attempt: bytes) -> tuple[DownloadPlan, DownloadPlan] | None:
         """Return the data and metadata plans of a patch, if they exist."""
         return self._plans.get(attempt)
 
@@ -357,7 +357,9 @@ class Plans:
         """Return the peers that have answered a ping. One that never does is not a working daemon."""
         return frozenset(peer.node for peer in self._peers.values() if peer.record is not None and peer.path.srtt_s)
 
-    def update(self, patch: PatchState, alive: frozenset[bytes] | None, now_s: float) -> tuple[Plan, Plan]:
+    def update(
+        self, patch: PatchState, alive: frozenset[bytes] | None, now_s: float
+    ) -> tuple[DownloadPlan, DownloadPlan]:
         """Return a patch's plans, updated for newly named chunks and, if `alive` is given, for the live peers."""
         plans = self._plans.get(patch.attempt)
         if plans is None:
@@ -401,7 +403,7 @@ class Plans:
             reach = Reach.SITE
         return reach
 
-    def _tell_reach(self, plan: Plan) -> None:
+    def _tell_reach(self, plan: DownloadPlan) -> None:
         """Tell the peers at a remote origin's site where they may redirect this node's requests, if that changed."""
         for peer in self._peers.values():
             if peer.told_reach is not plan.reach and peer.site in plan.origin.sites and peer.speaks(2):
@@ -411,7 +413,7 @@ class Plans:
     def _is_settled(self, now_s: float) -> bool:
         return any(now_s - peer.since_s >= CONNECT_GRACE_S for peer in self._peers.values())
 
-    def _choose_exit(self, patch: PatchState, plan: Plan, now_s: float) -> None:
+    def _choose_exit(self, patch: PatchState, plan: DownloadPlan, now_s: float) -> None:
         """Select the first working relay at the origin's site as the source of the chunks that this site owns."""
         peers = {peer.node: peer for peer in self._peers.values() if peer.path.srtt_s and not peer.is_doubtful}
         if plan.origin.exit in peers and self._exit_has_stalled(peers[plan.origin.exit], patch, plan, now_s):
@@ -420,7 +422,7 @@ class Plans:
         if plan.origin.exit != before:
             plan.origin.exit_progress_s = now_s
 
-    def _exit_has_stalled(self, peer: PeerState, patch: PatchState, plan: Plan, now_s: float) -> bool:
+    def _exit_has_stalled(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, now_s: float) -> bool:
         """Whether an exit lacks chunks that this node needs and has offered and sent nothing for EXIT_S."""
         advertised = peer.offers.advertised(patch.attempt)
         if not patch.missing_data() & plan.mine & plan.owned & ~(advertised.data if advertised else 0):
@@ -455,7 +457,7 @@ class Plans:
             return False
         return now_s < self._assignment_due_s.setdefault(patch.attempt, now_s + ASSIGNMENT_WAIT_S)
 
-    def _new(self, patch: PatchState) -> Plan:
+    def _new(self, patch: PatchState) -> DownloadPlan:
         of = patch.opening or patch.transition
         origins = frozenset(part.node for part in of.parts) if of else frozenset()
         roster = patch.opening.roster if patch.opening else ()
@@ -464,4 +466,6 @@ class Plans:
         site, origin_sites = self._site(), self._gossip.sites_of(origins - rankless)
         assignment = Assignment(roster, site, self._node) if roster else None
         exits = assignment.exit_relays(origin_sites - {site}) if assignment is not None else ()
-        return Plan(assignment, origin=Origin(origins, origin_sites - {site}, exits, is_local=site in origin_sites))
+        return DownloadPlan(
+            assignment, origin=Origin(origins, origin_sites - {site}, exits, is_local=site in origin_sites)
+        )

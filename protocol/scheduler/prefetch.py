@@ -15,7 +15,7 @@ from ..swarm.inventory import ChunkInventory
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import Cancel, Request
-from .plans import Plans
+from .plans import DownloadPlans
 
 AHEAD: Final = 2
 """Request windows to prefetch from a relay, so that it forwards each chunk without waiting a round trip for a request.
@@ -25,7 +25,7 @@ An exit gets only one, because its link is full and other sites need it too."""
 class Prefetcher:
     """The prefetch requests, at most one per chunk."""
 
-    def __init__(self, inventory: ChunkInventory, plans: Plans, emit: Callable[[Effect], None]) -> None:
+    def __init__(self, inventory: ChunkInventory, plans: DownloadPlans, emit: Callable[[Effect], None]) -> None:
         self._inventory = inventory
         self._plans = plans
         self._emit = emit

@@ -15,7 +15,7 @@ from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
 from ..ids import matches_stream
-from ..scheduler.plans import HORIZON, Plans
+from ..scheduler.plans import HORIZON, DownloadPlans
 from ..scheduler.relay_assignment import LARGE_SITE_RELAYS
 from .patch_state import PatchState
 
@@ -32,7 +32,7 @@ class _Tree:
 class HaveFanout:
     """Computes the recipients of `node`'s immediate HAVEs."""
 
-    def __init__(self, gossip: Gossip, plans: Plans, node: bytes) -> None:
+    def __init__(self, gossip: Gossip, plans: DownloadPlans, node: bytes) -> None:
         self._gossip = gossip
         self._plans = plans
         self._node = node

@@ -17,7 +17,7 @@ from patchswarm.daemon.compat import renamed
 from patchswarm.daemon.net.bans import BanList
 from patchswarm.daemon.net.data.congestion import Uplink
 from patchswarm.daemon.publish.context import PublishContext
-from patchswarm.protocol.scheduler.plans import Plan
+from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.swarm.peer import PeerState
@@ -76,19 +76,19 @@ def test_dataclasses_take_their_old_field_names():
 def test_a_plan_takes_its_released_constructor_and_keeps_its_fields():
     me, other = RELAYS["a"][:2]
     assignment = Assignment(ROSTER, "a", me)
-    plan = Plan(assignment, frozenset({ORIGIN}), frozenset({"home"}), began_s=1.0, detour=2)
-    assert plan == Plan(dealing=assignment, seeds=plan.origin.nodes, seed_sites={"home"}, began_s=1.0, detour=2)
+    plan = DownloadPlan(assignment, frozenset({ORIGIN}), frozenset({"home"}), began_s=1.0, detour=2)
+    assert plan == DownloadPlan(dealing=assignment, seeds=plan.origin.nodes, seed_sites={"home"}, began_s=1.0, detour=2)
     assert (plan.origin.nodes, plan.origin.sites, plan.progress.began_s, plan.detour) == ({ORIGIN}, {"home"}, 1.0, 2)
     plan.deal(ALL, frozenset(RELAYS["a"]), 0.0)
     assert plan.is_source(link=peer_of(ORIGIN))
-    assert not Plan.is_source(plan, link=peer_of(other))
+    assert not DownloadPlan.is_source(plan, link=peer_of(other))
     plan.claim(1, 5.0, other)
     assert (plan.claimed, plan.claimed_by, plan.claims) == ({0: 5.0}, {0: other}, {0: 1.0})
     plan.exit = other
     assert plan.origin.is_exit(other)
-    for name in renamed.RENAMED["protocol.scheduler.plans"]["Plan"].fields.split():
+    for name in renamed.RENAMED["protocol.scheduler.plans"]["DownloadPlan"].fields.split():
         marker = object()
-        assert getattr(Plan(**{"dealing": None, "seeds": frozenset(), name: marker}), name) is marker
+        assert getattr(DownloadPlan(**{"dealing": None, "seeds": frozenset(), name: marker}), name) is marker
 
 
 def test_every_old_member_leads_to_a_name_that_its_class_has_and_hides_none():

@@ -2,7 +2,7 @@
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.plan_parts import Origin
-from patchswarm.protocol.scheduler.plans import Plan
+from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
@@ -32,6 +32,6 @@ def peer_of(node):
 
 def plan_of(site, me, now_s=0.0, alive=None):
     """The plan of one node of a site, with every chunk named."""
-    made = Plan(Assignment(ROSTER, site, me), origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
+    made = DownloadPlan(Assignment(ROSTER, site, me), origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
     made.assign(ALL, frozenset(RELAYS[site] if alive is None else alive), now_s)
     return made

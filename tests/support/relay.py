@@ -7,7 +7,7 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.scheduler.endgame import RequestRebalancer
 from patchswarm.protocol.scheduler.plan_parts import Origin
-from patchswarm.protocol.scheduler.plans import Plan
+from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.effects import Send
 from patchswarm.protocol.swarm.patch_state import ChunkSet
@@ -42,7 +42,7 @@ class Harness:
             of = record(origin_site) if node == ORIGIN else NODES[node]
             self.peers[number] = PeerState(number, bytes(32), node, True, 0.0, 0.0, of)
             self.peers[number].path.measured_rtt(0.2)
-        self.plan = Plan(
+        self.plan = DownloadPlan(
             Assignment(ROSTER, "a", ME), origin=Origin(frozenset({ORIGIN}), frozenset({origin_site} - {"a"}))
         )
         self.plan.assign(ALL, frozenset(NODES), 0.0)
@@ -58,7 +58,7 @@ class Harness:
             is_ending=lambda: not self.patch.missing & ~self.patch.asked.data,
             entry=lambda ordinal: (b"%032d" % ordinal, SIZE),
         )
-        plans = SimpleNamespace(update=lambda *_: (self.plan, Plan(None)), awaits_assignment=lambda *_: False)
+        plans = SimpleNamespace(update=lambda *_: (self.plan, DownloadPlan(None)), awaits_assignment=lambda *_: False)
         self.requester = Requester(
             self.peers,
             SimpleNamespace(wanted=lambda: [self.patch], wanted_metadata=list),

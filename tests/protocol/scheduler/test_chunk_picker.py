@@ -10,7 +10,7 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.chunk_picker import BACKLOG_S, FEW, MOST_TURNS, SLOW_NEIGHBOR_S
 from patchswarm.protocol.scheduler.endgame import LAST_PART, WARM_UP_S
 from patchswarm.protocol.scheduler.plan_parts import Origin
-from patchswarm.protocol.scheduler.plans import Plan
+from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.swarm.patch_state import ChunkSet
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState
 from patchswarm.protocol.wire.messages import Claim, Request
@@ -191,7 +191,7 @@ def test_a_node_with_a_long_backlog_sends_no_more_requests_to_other_sites(harnes
 
 
 def test_a_node_outside_the_assignment_has_no_backlog_limit(harness):
-    harness.plan = Plan(None, origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
+    harness.plan = DownloadPlan(None, origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
     harness.peer(ORIGIN).offers.remember(ATTEMPT, ((0, COUNT - 1),))
     harness.patch.asked = ChunkSet(bits_of(range(COUNT // 2)))
     harness.requester.request_all(1e6)

@@ -19,7 +19,7 @@ from patchswarm.protocol.scheduler.endgame import (
     steal,
 )
 from patchswarm.protocol.scheduler.plan_parts import CLAIM_S, MAX_CLAIMS, Origin
-from patchswarm.protocol.scheduler.plans import REFUSED_S, Plan
+from patchswarm.protocol.scheduler.plans import REFUSED_S, DownloadPlan
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def plans():
 
 
 def test_without_an_assignment_any_peer_may_be_asked():
-    late = Plan(None, origin=Origin(frozenset({ORIGIN})))
+    late = DownloadPlan(None, origin=Origin(frozenset({ORIGIN})))
     late.assign(ALL, frozenset(), 0.0)
     assert late.requestable_from(peer_of(ORIGIN), "a") & ALL == ALL
     assert list(late.take_over_stalled(ALL, 0, 1000.0)) == []

@@ -8,7 +8,7 @@ from support.relay import ALL, ATTEMPT, Harness
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.scheduler.failover import Failover
-from patchswarm.protocol.scheduler.plans import Plan
+from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.wire.messages import RELEASED, Cancel, Claim
 
 
@@ -18,7 +18,7 @@ class Relay(Harness):
     def __init__(self):
         super().__init__()
         self.refused = []
-        plans = SimpleNamespace(get=lambda _: (self.plan, Plan(None)))
+        plans = SimpleNamespace(get=lambda _: (self.plan, DownloadPlan(None)))
         uploader = SimpleNamespace(refused=lambda name, holders: self.refused.append((int(name), holders)))
         inventory = SimpleNamespace(patches={ATTEMPT: self.patch})
         self.stepping = Failover(

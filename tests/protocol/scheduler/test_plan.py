@@ -15,7 +15,7 @@ from patchswarm.protocol.scheduler.plan_parts import (
 )
 from patchswarm.protocol.scheduler.plans import (
     OUTSIDER_RANK,
-    Plan,
+    DownloadPlan,
 )
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState
@@ -92,7 +92,7 @@ def test_at_a_large_origin_site_only_the_stalled_relays_chunks_are_taken_over():
     roster = assign_relays(nodes, ORIGIN)
     neighbors = next(entry.borders for entry in roster if entry.site == "home")
     stuck, me = neighbors[7:9]
-    plan = Plan(Assignment(roster, "home", me), origin=Origin(frozenset({ORIGIN})))
+    plan = DownloadPlan(Assignment(roster, "home", me), origin=Origin(frozenset({ORIGIN})))
     plan.assign(ALL, frozenset(neighbors), 0.0)
     now_s = LEAST_PATIENCE_S * 1.5
     for at in range(30):
@@ -334,7 +334,7 @@ def test_relays_of_a_large_origin_site_prefetch_from_each_other(members, is_aske
     nodes = {ORIGIN: record("home")} | {node_of("home", number): record("home") for number in range(members)}
     (home,) = assign_relays(nodes, ORIGIN)
     me, neighbor, *_ = home.borders
-    plan = Plan(Assignment((home,), "home", me), origin=Origin(frozenset({ORIGIN}), is_local=True))
+    plan = DownloadPlan(Assignment((home,), "home", me), origin=Origin(frozenset({ORIGIN}), is_local=True))
     plan.assign(ALL, frozenset({ORIGIN, *home.borders}), 0.0)
     assert plan.assigned_to(neighbor)
     assert plan.prefetchable(neighbor) == (plan.assigned_to(neighbor) if is_asked else 0)

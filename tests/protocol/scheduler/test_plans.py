@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.plans import CONNECT_GRACE_S, EXIT_S, Plans
+from patchswarm.protocol.scheduler.plans import CONNECT_GRACE_S, EXIT_S, DownloadPlans
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
@@ -32,7 +32,7 @@ def plan_of(me, *connected, now_s=0.0):
         peer.path.measured_rtt(0.1)
     opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=ROSTER)
     patch = SimpleNamespace(stream="s", attempt=bytes(16), opening=opening, transition=None, named=0xFFFF, named_meta=0)
-    plans = Plans(SimpleNamespace(nodes=NODES, sites_of=lambda _: HOMES), peers, me, lambda: "a")
+    plans = DownloadPlans(SimpleNamespace(nodes=NODES, sites_of=lambda _: HOMES), peers, me, lambda: "a")
     return plans.update(patch, plans.alive(), now_s)[0]
 
 
@@ -86,7 +86,7 @@ def exits():
         named_meta=0,
         missing_data=lambda: 0xFFFF,
     )
-    plans = Plans(SimpleNamespace(nodes=nodes, sites_of=lambda _: HOMES), peers, DIALABLE, lambda: "a")
+    plans = DownloadPlans(SimpleNamespace(nodes=nodes, sites_of=lambda _: HOMES), peers, DIALABLE, lambda: "a")
     by_node = {peer.node: peer for peer in peers.values()}
     return (
         plans,

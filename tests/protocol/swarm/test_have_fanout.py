@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from patchswarm.protocol.gossip.topology import SMALL_SITE, wanted_links
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.plans import Plans
+from patchswarm.protocol.scheduler.plans import DownloadPlans
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.have_fanout import HaveFanout, children_of
 from patchswarm.protocol.swarm.peer import PeerState
@@ -57,7 +57,7 @@ class Site:
             peer.path.measured_rtt(0.01)
         self.fanout, self.plans = {}, {}
         for node in self.members:
-            plans = Plans(gossip, self.peers, node, lambda: "a")
+            plans = DownloadPlans(gossip, self.peers, node, lambda: "a")
             self.plans[node] = plans.update(self.patch, plans.alive(), 0.0)[0]
             self.fanout[node] = HaveFanout(gossip, plans, node)
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from support.swarm_world import World
 
 from patchswarm.protocol.bitmap import bits_of, iterate, lowest, mask, nth, to_ranges
-from patchswarm.protocol.scheduler.plans import HORIZON, Plan
+from patchswarm.protocol.scheduler.plans import HORIZON, DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment
 from patchswarm.protocol.swarm import index_relay, patch_state
 from patchswarm.protocol.wire.manifest import RosterSite
@@ -66,7 +66,7 @@ def roster_of(sizes):
 def test_assigning_by_period_equals_assigning_chunk_by_chunk(sizes, split):
     roster = roster_of(sizes)
     assignment, alive = Assignment(roster, roster[-1].site, roster[-1].borders[0]), frozenset(roster[-1].borders[::2])
-    plan = Plan(assignment)
+    plan = DownloadPlan(assignment)
     plan.assign(mask(0, split), alive, 0.0)
     plan.assign(mask(0, 999), alive, 0.0)
     assert plan.mine == bits_of(index for index in range(1000) if assignment.rank(index, alive) == 0)
@@ -77,6 +77,6 @@ def test_assigning_by_period_equals_assigning_chunk_by_chunk(sizes, split):
 
 def test_taking_over_from_a_stalled_relay_of_a_terabyte_snapshot_fits_one_claim():
     roster, everything = roster_of([1, 2]), mask(0, 237_999)
-    plan = Plan(Assignment(roster, "1", roster[1].borders[0]))
+    plan = DownloadPlan(Assignment(roster, "1", roster[1].borders[0]))
     plan.assign(everything, frozenset(roster[1].borders), 0.0)
     assert 0 < len(to_ranges(bits_of(plan.take_over_stalled(everything, 0, 100.0)))) <= HORIZON
