@@ -29,7 +29,7 @@ from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .disk.directories import Directory
 from .disk.journal import Journal, Touched
-from .disk.relayout import Plan, plan, reshape
+from .disk.relayout import RelayoutPlan, plan, reshape
 from .disk.state import JOURNAL_NAME, STATE_NAME, Phase, SlotState
 from .doubts import ANYWHERE, Damage
 from .inventory import Slot, shown
@@ -383,7 +383,7 @@ class StreamSlots(SlotTable):
                 "wait for its leases to end, or raise slots"
             )
 
-    def _check_space(self, change: Plan, freed_bytes: int) -> None:
+    def _check_space(self, change: RelayoutPlan, freed_bytes: int) -> None:
         need = max(change.space_bytes() - freed_bytes, 0)
         if need and self.folder.is_in_ram and 2 * need > self.folder.room_bytes():
             raise SlotsBusyError(f"{self.directory} is in RAM, which cannot spare {need} bytes for another copy")

@@ -32,7 +32,7 @@ from .change_log import ChangeLog, ChangeRecorder
 from .disk.integrity import SlotTree
 from .disk.journal import WHOLE, Journal, Touched, read_journal
 from .disk.page_cache import write_back
-from .disk.relayout import Plan, plan, reshape
+from .disk.relayout import RelayoutPlan, plan, reshape
 from .disk.state import JOURNAL_NAME
 from .disk.undo import UndoLog
 from .doubts import IN_WEIGHTS, Damage
@@ -290,7 +290,7 @@ class SlotWriter:
             self.recorder.begin_patch(layout)
             self.watch.start(SlotTree(self._files, self.directory, layout).folders())
 
-    def _relayout(self, change: Plan) -> None:
+    def _relayout(self, change: RelayoutPlan) -> None:
         if self.keep_old and not change.is_minor:
             self._slots.move_building(self, change.new)
             return

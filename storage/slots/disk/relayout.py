@@ -29,7 +29,7 @@ _Piece = tuple[Path, int, int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RelayoutPlan:
     """How a directory of layout `old` becomes one of layout `new`.
 
     `kept` files stay as they are, by number in `new`; `fresh` ones are made and filled; `removed` paths go.
@@ -56,16 +56,16 @@ class Plan:
         return sum(-(-self.new.files[file].size // _PAGE) * _PAGE for file in self.fresh)
 
 
-def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> Plan:
+def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> RelayoutPlan:
     """The plan for a directory of layout `old` (None: empty).
 
     With `same_bytes` the directory holds the bytes that the transition starts from, so a file is kept only when
     each of its regions is compared with itself; otherwise any file of the right size is kept, to be overwritten.
     """
     if old is None:
-        return Plan(None, new, (), tuple(range(len(new.files))), ())
+        return RelayoutPlan(None, new, (), tuple(range(len(new.files))), ())
     if old is new or old == new:
-        return Plan(old, new, tuple(range(len(new.files))), (), ())
+        return RelayoutPlan(old, new, tuple(range(len(new.files))), (), ())
     before = {file.path: number for number, file in enumerate(old.files)}
     kept: list[int] = []
     fresh: list[int] = []
@@ -80,7 +80,7 @@ def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> Plan:
             (kept if number in stays else fresh).append(number)
     after = {file.path for file in new.files}
     removed = tuple(path for path in before if path not in after)
-    return Plan(old, new, tuple(kept), tuple(fresh), removed)
+    return RelayoutPlan(old, new, tuple(kept), tuple(fresh), removed)
 
 
 def _unmoved(old: Layout, new: Layout) -> set[int]:
@@ -103,7 +103,7 @@ def _unmoved(old: Layout, new: Layout) -> set[int]:
 def reshape(
     files: Files,
     directory: Path,
-    plan: Plan,
+    plan: RelayoutPlan,
     source: ByteSource | None,
     journal: Journal,
     threads: int,
@@ -135,7 +135,7 @@ def reshape(
     _swap_in(files, directory, plan, journal)
 
 
-def _swap_in(files: Files, directory: Path, plan: Plan, journal: Journal) -> None:
+def _swap_in(files: Files, directory: Path, plan: RelayoutPlan, journal: Journal) -> None:
     paths = [*plan.removed, *(plan.new.files[file].path for file in plan.fresh)]
     journal.append([Touched(path, 0, WHOLE) for path in paths])
     for path in plan.removed:
@@ -149,7 +149,7 @@ def _swap_in(files: Files, directory: Path, plan: Plan, journal: Journal) -> Non
     remove_tree(files, directory / FRESH_NAME)
 
 
-def _remove_empty_folders(files: Files, directory: Path, plan: Plan) -> None:
+def _remove_empty_folders(files: Files, directory: Path, plan: RelayoutPlan) -> None:
     needed = _folders_of(file.path for file in plan.new.files)
     gone = _folders_of(plan.removed) - needed
     for folder in sorted(gone, key=len, reverse=True):
@@ -274,7 +274,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
     numbers = {file.path: number for number, file in enumerate(good.layout.files)}
     for path in whole - numbers.keys():
         remove_file(files, directory / path)
-    stray = Plan(None, good.layout, (), (), tuple(whole - numbers.keys()))
+    stray = RelayoutPlan(None, good.layout, (), (), tuple(whole - numbers.keys()))
     _remove_empty_folders(files, directory, stray)
     pieces: list[_Piece] = []
     for path in whole & numbers.keys():
