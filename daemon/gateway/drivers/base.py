@@ -21,7 +21,7 @@ from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
 from ..response_stamp import Members
 from ..version_policy import Applied
-from .limits import Limits, Work, work_of
+from .limits import EngineLimits, Work, work_of
 from .routes import Routes
 
 CONTROL_S: Final = 30.0
@@ -313,7 +313,7 @@ class HttpEngine(Engine):
 
     def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
         self._url = url.rstrip("/")
-        self.limits = Limits(load_timeout_s)
+        self.limits = EngineLimits(load_timeout_s)
         self._keys = keys
         self._accepted: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None

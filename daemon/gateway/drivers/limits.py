@@ -54,7 +54,7 @@ class _Call:
     began_s: float = field(default_factory=time.monotonic)
 
 
-class Limits:
+class EngineLimits:
     """One engine's limits in seconds, and its unanswered calls."""
 
     def __init__(self, load_s: float = LOAD_S) -> None:

@@ -19,7 +19,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from ....protocol.ids import digest
 from ..access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER, is_preflight
-from ..drivers.limits import Limits
+from ..drivers.limits import EngineLimits
 from ..drivers.routes import SGLANG, UPDATES, VLLM, Kind, Routes
 from ..errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
 from .control_right import ControlRight
@@ -80,7 +80,7 @@ class EngineKey:
     """
 
     def __init__(
-        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], limits: Limits
+        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], limits: EngineLimits
     ) -> None:
         self._keys = [f"Bearer {key}".encode() for key in keys]
         self._accepts = accepts

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ..admission import AdmissionGate
 from ..drivers.base import Engine
-from ..drivers.limits import Limits
+from ..drivers.limits import EngineLimits
 from .follower import Follower
 from .group_lease import Group
 from .loader import Loader
@@ -21,7 +21,7 @@ class UpdateContext:
     gate: AdmissionGate
     group: Group
     loader: Loader
-    limits: Limits
+    limits: EngineLimits
     watch_s: float
     """Interval at which the engine and the group's other hosts are polled."""
     followers: dict[str, Follower] = field(default_factory=dict)

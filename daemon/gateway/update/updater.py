@@ -31,7 +31,7 @@ from ..core.events import Aimed, Compared, Diagnosed, Ended, Failed, FilesNeeded
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import Engine, EngineError
-from ..drivers.limits import Limits
+from ..drivers.limits import EngineLimits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, identity, next_version
 from .checks.doubt_check import DoubtCheck
@@ -74,7 +74,9 @@ class Updater:
         verify_period_s: float = 0.0,
     ) -> None:
         self.gate, self.state, self.loader = gate, gate.state, loader or Loader(engine)
-        self.limits = getattr(engine, "limits", None) or Limits()  # a driver that was written for a release has none
+        self.limits = (
+            getattr(engine, "limits", None) or EngineLimits()
+        )  # a driver that was written for a release has none
         self.context = context = UpdateContext(engine, gate, group, self.loader, self.limits, watch_s)
         self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)

@@ -8,7 +8,7 @@ from daemon.single import until
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
-from patchswarm.daemon.gateway.drivers.limits import STALL_S, Limits, Work, work_of
+from patchswarm.daemon.gateway.drivers.limits import STALL_S, EngineLimits, Work, work_of
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.update.checks import engine_health, monitor
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
@@ -131,7 +131,7 @@ async def test_a_router_gets_its_request_back_from_a_long_load(open_gateway, nod
 
 
 async def test_calls_that_wait_behind_a_load_get_their_whole_limit_after_it():
-    limits = Limits()
+    limits = EngineLimits()
     limits.stall_s = 0.5
     async with limits.waiting("poll", Work.STEP):
         async with limits.waiting("reload", Work.LOAD):
