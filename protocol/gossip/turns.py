@@ -50,7 +50,7 @@ Fleet = Mapping[bytes, Sequence[EngineState]]
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TurnLimits:
     """The share of the engines that restart at a time, and how long one of them may keep its place."""
 
     percent: int
@@ -64,7 +64,7 @@ class Limits:
 class _Queue:
     """One engine's wait for one turn, from `now_s` on. Call `delay` about once a second."""
 
-    def __init__(self, limits: Limits, now_s: float) -> None:
+    def __init__(self, limits: TurnLimits, now_s: float) -> None:
         self._limits = limits
         self._began_s = self._last_s = now_s
         self._seen: dict[bytes, tuple[float, Sequence[EngineState]]] = {}
@@ -103,7 +103,7 @@ class _Queue:
 class TurnQueue(_Queue):
     """The wait to restart."""
 
-    def __init__(self, limits: Limits, now_s: float) -> None:
+    def __init__(self, limits: TurnLimits, now_s: float) -> None:
         super().__init__(limits, now_s)
         self._setup = ""
         self._stopped_s = 0.0
@@ -144,8 +144,8 @@ class TurnQueue(_Queue):
 class ReloadQueue(_Queue):
     """The wait for a reload of about `load_s` seconds. The oldest version goes first, so that no engine starves."""
 
-    def __init__(self, limits: Limits, load_s: float, now_s: float) -> None:
-        super().__init__(Limits(max(limits.percent, 1), max(limits.restart_s, _TURN_LOADS * load_s)), now_s)
+    def __init__(self, limits: TurnLimits, load_s: float, now_s: float) -> None:
+        super().__init__(TurnLimits(max(limits.percent, 1), max(limits.restart_s, _TURN_LOADS * load_s)), now_s)
         self.load_s = load_s
         self.is_covered = False
         """Whether another engine served at the last `delay`."""

@@ -16,7 +16,16 @@ from typing import Final
 import msgspec
 import structlog
 
-from ....protocol.gossip.turns import LONG_S, SETTLE_S, Limits, ReloadQueue, ReloadTimes, Restart, Restarts, TurnQueue
+from ....protocol.gossip.turns import (
+    LONG_S,
+    SETTLE_S,
+    ReloadQueue,
+    ReloadTimes,
+    Restart,
+    Restarts,
+    TurnLimits,
+    TurnQueue,
+)
 from ....protocol.wire.manifest import Reload
 from ...client.errors import LocalError, UnknownRouteError
 from ...client.fleet import FleetTurns, Turn
@@ -85,7 +94,7 @@ class Turns:
                 elif self.percent >= 100:
                     return
                 else:
-                    queue = queue or TurnQueue(Limits(self.percent, self._restart_s), time.monotonic())
+                    queue = queue or TurnQueue(TurnLimits(self.percent, self._restart_s), time.monotonic())
                     if not (why := self._delay(queue, await self._listed())) and needed is self.current():
                         return
                 self._say("restart", why, *((needed.order[1], needed.change) if needed else ()))
@@ -102,7 +111,9 @@ class Turns:
         load_s = self.times.expected_s(share, version.size_bytes, limits.longest_s)
         if load_s < LONG_S or self._state.model.applied is None:
             return True
-        queue = self._queue = self._queue or ReloadQueue(Limits(self.percent, limits.load_s), load_s, time.monotonic())
+        queue = self._queue = self._queue or ReloadQueue(
+            TurnLimits(self.percent, limits.load_s), load_s, time.monotonic()
+        )
         if self._reload is not Reload.BEGUN and await self.delays(version):
             return False
         began_s, running = time.monotonic(), set(self._gate.running)

@@ -4,11 +4,11 @@ from collections import Counter
 
 import pytest
 
-from patchswarm.protocol.gossip.turns import GONE_S, IDLE_S, LONG_S, Limits, ReloadQueue, ReloadTimes, TurnQueue
+from patchswarm.protocol.gossip.turns import GONE_S, IDLE_S, LONG_S, ReloadQueue, ReloadTimes, TurnLimits, TurnQueue
 from patchswarm.protocol.wire.manifest import EngineState, Phase, Reload
 
 LOAD_S = 1200
-LIMITS = Limits(25, 600)
+LIMITS = TurnLimits(25, 600)
 
 
 def engine(number, reload=Reload.WAITING, version=1, phase=Phase.RUNNING):
@@ -113,7 +113,9 @@ def test_the_first_wave_is_a_share_of_the_real_engines(sizes, invented, percent,
     real = {bytes([at]): [engine(100 * at + n) for n in range(size)] for at, size in enumerate(sizes)}
     fleet = real | {b"liar": [engine(1000 + n, Reload.SERVING) for n in range(invented)]}
     owns = [each for listed in real.values() for each in listed]
-    assert sum(not ReloadQueue(Limits(percent, 600), LOAD_S, 0).delay(own, fleet, 0, 10) for own in owns) == expected
+    assert (
+        sum(not ReloadQueue(TurnLimits(percent, 600), LOAD_S, 0).delay(own, fleet, 0, 10) for own in owns) == expected
+    )
 
 
 @pytest.mark.parametrize(("listed_as", "waits"), [(Reload.NONE, False), (Reload.WAITING, True)])

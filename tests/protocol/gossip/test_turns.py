@@ -5,11 +5,11 @@ from collections import Counter
 
 import pytest
 
-from patchswarm.protocol.gossip.turns import GONE_S, IDLE_S, STOP_S, Limits, TurnQueue
+from patchswarm.protocol.gossip.turns import GONE_S, IDLE_S, STOP_S, TurnLimits, TurnQueue
 from patchswarm.protocol.wire.manifest import EngineState, Phase
 
 START_S = 1800
-LIMITS = Limits(25, 7200)
+LIMITS = TurnLimits(25, 7200)
 
 
 def engine(number, phase=Phase.WAITING, setup="new", **more):
