@@ -13,7 +13,7 @@ from .errors import StorageError
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class RetentionLimits:
     """How much is kept. None: no limit of that kind."""
 
     count: int | None = None
@@ -36,7 +36,7 @@ class Kept:
     made_at: float
 
 
-def surplus(kept: Iterable[Kept], limits: Limits, pinned: Collection[bytes], now: float) -> list[Kept]:
+def surplus(kept: Iterable[Kept], limits: RetentionLimits, pinned: Collection[bytes], now: float) -> list[Kept]:
     """What has to go so that the rest is within `limits`, oldest first; pinned keys never."""
     order = sorted(kept, key=lambda each: (each.order, each.made_at, each.key))
     count, size = len(order), sum(each.size_bytes for each in order)

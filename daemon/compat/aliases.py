@@ -466,7 +466,7 @@ ALIASES: Final = {
     "storage.mapped": _to("storage.checkpoint.mapped_files"),
     "storage.rebuild": _to("storage.slots.disk.relayout", Plan="RelayoutPlan"),
     "storage.safetensors": _to("storage.checkpoint.safetensors"),
-    "storage.retention": _to("storage.retention_policy"),
+    "storage.retention": _to("storage.retention_policy", Limits="RetentionLimits"),
     "storage.scratch": _to("storage.patch.encoder"),
     "storage.settled": _to("storage.slots.writer"),
     "storage.signed_log": _to("storage.catalog.signed_log"),
@@ -734,7 +734,9 @@ ALIASES: Final = {
     "protocol.swarm.peer": _to("protocol.swarm.peer", HOPE_S="FORWARD_WAIT_S", MIN_FLIGHTS="MIN_REQUESTS"),
     "protocol.swarm.peer_score": _to("protocol.swarm.peer_score", BENCH_S="PENALTY_S", MAX_BENCH_S="MAX_PENALTY_S"),
     "protocol.swarm.request_window": _to("protocol.swarm.request_window", MIN_FLIGHTS="MIN_REQUESTS"),
-    "storage.retention_policy": _to("storage.retention_policy", "daemon.compat.storage_upkeep"),
+    "storage.retention_policy": _to(
+        "storage.retention_policy", "daemon.compat.storage_upkeep", Limits="RetentionLimits"
+    ),
     "storage.scrub": _to("storage.scrub", "daemon.compat.storage_upkeep"),
     "storage.verify": _to("storage.verify", "daemon.compat.storage_upkeep"),
 }

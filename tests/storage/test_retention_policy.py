@@ -8,7 +8,7 @@ from patchswarm.daemon.compat.storage_upkeep import space_needed
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import StorageError
-from patchswarm.storage.retention_policy import Kept, Limits, surplus, sweep
+from patchswarm.storage.retention_policy import Kept, RetentionLimits, surplus, sweep
 
 
 def things(count=5, size=10):
@@ -20,30 +20,30 @@ def keys(gone):
 
 
 def test_without_limits_all_stays():
-    assert surplus(things(), Limits(), set(), now=1e9) == []
+    assert surplus(things(), RetentionLimits(), set(), now=1e9) == []
 
 
 def test_the_oldest_go_when_there_are_too_many():
-    assert keys(surplus(reversed(things()), Limits(count=3), set(), 0)) == [b"0", b"1"]
+    assert keys(surplus(reversed(things()), RetentionLimits(count=3), set(), 0)) == [b"0", b"1"]
 
 
 def test_the_oldest_go_when_they_are_too_large():
-    assert keys(surplus(things(), Limits(size_bytes=35), set(), 0)) == [b"0", b"1"]
-    assert surplus(things(), Limits(size_bytes=50), set(), 0) == []
+    assert keys(surplus(things(), RetentionLimits(size_bytes=35), set(), 0)) == [b"0", b"1"]
+    assert surplus(things(), RetentionLimits(size_bytes=50), set(), 0) == []
 
 
 def test_what_is_too_old_goes():
-    assert keys(surplus(things(), Limits(age_s=2.5), set(), now=4)) == [b"0", b"1"]
+    assert keys(surplus(things(), RetentionLimits(age_s=2.5), set(), now=4)) == [b"0", b"1"]
 
 
 def test_what_is_pinned_stays_and_others_make_up_for_it():
-    assert keys(surplus(things(), Limits(count=3), {b"0", b"2"}, 0)) == [b"1", b"3"]
-    assert keys(surplus(things(), Limits(count=0), {b"%d" % n for n in range(5)}, 0)) == []
+    assert keys(surplus(things(), RetentionLimits(count=3), {b"0", b"2"}, 0)) == [b"1", b"3"]
+    assert keys(surplus(things(), RetentionLimits(count=0), {b"%d" % n for n in range(5)}, 0)) == []
 
 
 def test_versions_go_by_their_order_and_not_by_when_they_were_fetched():
     late = Kept(b"late", (1, 0), 10, made_at=100.0)
-    assert keys(surplus([*things()[1:], late], Limits(count=4), set(), 0)) == [b"late"]
+    assert keys(surplus([*things()[1:], late], RetentionLimits(count=4), set(), 0)) == [b"late"]
 
 
 def test_space_is_made_from_the_oldest():
@@ -54,7 +54,7 @@ def test_space_is_made_from_the_oldest():
 
 def test_a_limit_below_zero_is_refused():
     with pytest.raises(StorageError, match="below zero"):
-        Limits(count=-1)
+        RetentionLimits(count=-1)
 
 
 @given(
@@ -66,7 +66,7 @@ def test_a_limit_below_zero_is_refused():
 def test_what_stays_is_within_the_limits_or_pinned(drawn, pinned, count, size):
     kept = [Kept(bytes([n]), (1, version), size_, float(at)) for n, (version, size_, at) in enumerate(drawn)]
     pins = {bytes([n]) for n in pinned}
-    gone = surplus(kept, Limits(count, size), pins, 0)
+    gone = surplus(kept, RetentionLimits(count, size), pins, 0)
     assert not {each.key for each in gone} & pins
     stays = [each for each in kept if each not in gone]
     if any(each.key not in pins for each in stays):

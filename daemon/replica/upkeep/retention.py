@@ -26,7 +26,7 @@ from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ....storage.files import Files
-from ....storage.retention_policy import Kept, Limits
+from ....storage.retention_policy import Kept, RetentionLimits
 from ....storage.retention_policy import surplus as surplus_of
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
@@ -62,7 +62,7 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
 
 
 def rollback_chains(
-    known: Sequence[Transition], here: Sequence[Transition], gone: Sequence[Transition], limits: Limits
+    known: Sequence[Transition], here: Sequence[Transition], gone: Sequence[Transition], limits: RetentionLimits
 ) -> set[bytes]:
     """Return the publish IDs needed to rebuild the oldest retained version. Later ones follow from their patches.
 
@@ -81,7 +81,7 @@ def rollback_chains(
 
 def surplus(
     transitions: Iterable[Transition],
-    limits: Limits,
+    limits: RetentionLimits,
     *,
     pinned: AbstractSet[bytes],
     since: dict[bytes, float],
@@ -102,7 +102,7 @@ def surplus(
         for attempt, each in known.items()
         if attempt not in doomed
     ]
-    over = surplus_of(rest, Limits(None, limits.size_bytes, limits.age_s), pinned, now)
+    over = surplus_of(rest, RetentionLimits(None, limits.size_bytes, limits.age_s), pinned, now)
     gone = [*old, *(known[each.key] for each in over)]
     return sorted(gone, key=lambda each: (each.epoch, each.version))
 
@@ -211,7 +211,9 @@ class Retention:
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
         self._storage = storage
-        self._limits = Limits(storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None)
+        self._limits = RetentionLimits(
+            storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None
+        )
 
     async def run(self, replica: Replica) -> None:
         """Delete what is over the limits in one stream."""
@@ -219,10 +221,10 @@ class Retention:
 
     async def shrink(self, replica: Replica) -> None:
         """Delete everything that is not needed: the disk is full."""
-        await self._delete(replica, Limits(count=1, size_bytes=0))
+        await self._delete(replica, RetentionLimits(count=1, size_bytes=0))
         await asyncio.to_thread(self._store.free_spares)
 
-    async def _delete(self, replica: Replica, limits: Limits) -> None:
+    async def _delete(self, replica: Replica, limits: RetentionLimits) -> None:
         gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
         stream, is_full = replica.stream, limits is not self._limits
         by_bytes = self._storage.retains_by_bytes and not is_full

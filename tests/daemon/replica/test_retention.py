@@ -9,7 +9,7 @@ from patchswarm.daemon.replica.upkeep.retention import delete_chunks, entry_rout
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.retention_policy import Limits
+from patchswarm.storage.retention_policy import RetentionLimits
 
 NODE = digest(b"head")
 
@@ -32,35 +32,35 @@ def gone(versions, limits, pinned=(), since=None, now=100.0):
 
 
 def test_the_newest_versions_stay_and_older_ones_go_oldest_first(versions):
-    assert gone(versions, Limits(count=2)) == [1, 2, 3, 4]
-    assert gone(versions, Limits(count=6)) == []
-    assert gone(versions, Limits(count=100)) == []
-    assert gone(versions, Limits()) == []
+    assert gone(versions, RetentionLimits(count=2)) == [1, 2, 3, 4]
+    assert gone(versions, RetentionLimits(count=6)) == []
+    assert gone(versions, RetentionLimits(count=100)) == []
+    assert gone(versions, RetentionLimits()) == []
 
 
 def test_pinned_patches_stay_whatever_the_limits(versions):
-    assert gone(versions, Limits(count=1), pinned=[0, 3]) == [2, 3, 5]
-    assert gone(versions, Limits(count=1, size_bytes=0), pinned=range(6)) == []
+    assert gone(versions, RetentionLimits(count=1), pinned=[0, 3]) == [2, 3, 5]
+    assert gone(versions, RetentionLimits(count=1, size_bytes=0), pinned=range(6)) == []
 
 
 def test_bytes_are_limited_too(versions):
-    assert gone(versions, Limits(size_bytes=9_500)) == [1, 2, 3]
-    assert gone(versions, Limits(size_bytes=15_000)) == [1]
+    assert gone(versions, RetentionLimits(size_bytes=9_500)) == [1, 2, 3]
+    assert gone(versions, RetentionLimits(size_bytes=15_000)) == [1]
 
 
 def test_patches_over_the_age_limit_are_deleted(versions):
     since = {number: 10.0 * number for number in range(6)}
-    assert gone(versions, Limits(age_s=65), since=since) == [1, 2, 3, 4]
+    assert gone(versions, RetentionLimits(age_s=65), since=since) == [1, 2, 3, 4]
 
 
 def test_two_patches_to_one_version_count_as_one_version(versions):
     skip = Publisher(seed=9).version(6, node=NODE, source=versions[0].digest, kind=Route.SKIP)
-    assert gone([*versions, skip], Limits(count=1)) == [1, 2, 3, 4, 5]
+    assert gone([*versions, skip], RetentionLimits(count=1)) == [1, 2, 3, 4, 5]
 
 
 def test_the_metadata_of_a_registered_base_stays(versions):
     base = Publisher(seed=9).version(1, node=NODE, kind=Route.BASE, chunks=0)
-    assert gone([base, *versions[1:]], Limits(count=1)) == [2, 3, 4, 5]
+    assert gone([base, *versions[1:]], RetentionLimits(count=1)) == [2, 3, 4, 5]
 
 
 def test_entry_chains_are_the_cheapest_from_nothing_and_from_each_base(versions):
