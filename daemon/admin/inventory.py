@@ -24,7 +24,7 @@ _FILE: Final = r"\w[\w.-]*"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Kind:
+class StateKind:
     """One kind of state. Its globs are relative to the home, or to the slot directory with `in_slot_dir`."""
 
     name: str
@@ -47,35 +47,35 @@ def _is_slot(path: Path) -> bool:
 
 # `leave` deletes in this order. If it is interrupted, the home can leave again until `format` is gone, and join after.
 KINDS: Final = (
-    Kind(name="slots", stream_paths=("{stream}/*",), in_slot_dir=True, removable=_is_slot),
-    Kind(name="shares", paths=(".shares",), stream_paths=(".shares/{stream}",), in_slot_dir=True),
-    Kind(
+    StateKind(name="slots", stream_paths=("{stream}/*",), in_slot_dir=True, removable=_is_slot),
+    StateKind(name="shares", paths=(".shares",), stream_paths=(".shares/{stream}",), in_slot_dir=True),
+    StateKind(
         name="staged checkpoints",
         paths=(staging.DEFAULT_NAME,),
         stream_paths=tuple(f"{staging.DEFAULT_NAME}/{{stream}}{suffix}" for suffix in staging.SUFFIXES),
         in_slot_dir=True,
         removable=lambda path: not staging.is_held(path),
     ),
-    Kind(name="slot directory marker", paths=(MARKER_NAME,), in_slot_dir=True),
+    StateKind(name="slot directory marker", paths=(MARKER_NAME,), in_slot_dir=True),
     # Chunks are named by their hash, so only the patch records say which belong to a stream.
-    Kind(name="chunks", paths=("chunks",)),
-    Kind(name="pins", paths=("pins",), stream_paths=("pins/{stream}",), irreplaceable=True),
-    Kind(name="share records and spools", paths=("shares",), stream_paths=("shares/{stream}",)),
-    Kind(name="undo journal overflow", paths=(".undo-*",), stream_paths=(".undo-{stream}",)),
+    StateKind(name="chunks", paths=("chunks",)),
+    StateKind(name="pins", paths=("pins",), stream_paths=("pins/{stream}",), irreplaceable=True),
+    StateKind(name="share records and spools", paths=("shares",), stream_paths=("shares/{stream}",)),
+    StateKind(name="undo journal overflow", paths=(".undo-*",), stream_paths=(".undo-{stream}",)),
     # It may be kept outside the home, so a watcher itself notices that its stream was deleted.
-    Kind(name="watcher state", paths=(WATCH,), saved=(rf"{WATCH}/{_FILE}\.json",)),
-    Kind(name="engines' model folders", paths=(SERVE,)),
-    Kind(name="sockets", paths=("patchswarm.sock", "patchswarm.sock.shm")),
-    Kind(name="interrupted writes", paths=(".*.[0-9]*.tmp",)),
+    StateKind(name="watcher state", paths=(WATCH,), saved=(rf"{WATCH}/{_FILE}\.json",)),
+    StateKind(name="engines' model folders", paths=(SERVE,)),
+    StateKind(name="sockets", paths=("patchswarm.sock", "patchswarm.sock.shm")),
+    StateKind(name="interrupted writes", paths=(".*.[0-9]*.tmp",)),
     # The signed log also holds the settings: the directories of bases, the places in the mirror and known peers.
-    Kind(name="catalog", paths=("catalog.*",), saved=(r"catalog\.signed",)),
-    Kind(name="format", paths=("format",), saved=("format",)),
-    Kind(name="keys", paths=("keys",), saved=(f"keys/{_FILE}",)),
-    Kind(name="invites", paths=("invites",), saved=(f"invites/{_FILE}",)),
-    Kind(name="configuration", paths=("config.toml",), saved=(r"config\.toml",)),
-    Kind(name="tokens", paths=("group-token", *TOKENS), saved=("group-token", *TOKENS)),
-    Kind(name="restore marker", paths=(RESTORED,)),
-    Kind(name="lock", paths=("lock", home_holder.NAME)),
+    StateKind(name="catalog", paths=("catalog.*",), saved=(r"catalog\.signed",)),
+    StateKind(name="format", paths=("format",), saved=("format",)),
+    StateKind(name="keys", paths=("keys",), saved=(f"keys/{_FILE}",)),
+    StateKind(name="invites", paths=("invites",), saved=(f"invites/{_FILE}",)),
+    StateKind(name="configuration", paths=("config.toml",), saved=(r"config\.toml",)),
+    StateKind(name="tokens", paths=("group-token", *TOKENS), saved=("group-token", *TOKENS)),
+    StateKind(name="restore marker", paths=(RESTORED,)),
+    StateKind(name="lock", paths=("lock", home_holder.NAME)),
 )
 
 
@@ -114,10 +114,10 @@ class Inventory:
             found += self._glob(kind, kind.paths)
         return found
 
-    def _of(self, kind: Kind, stream: str) -> Iterator[Path]:
+    def _of(self, kind: StateKind, stream: str) -> Iterator[Path]:
         return filter(kind.removable, self._glob(kind, [each.format(stream=stream) for each in kind.stream_paths]))
 
-    def _glob(self, kind: Kind, patterns: Iterable[str]) -> list[Path]:
+    def _glob(self, kind: StateKind, patterns: Iterable[str]) -> list[Path]:
         root = self.slot_dir if kind.in_slot_dir else self.home
         return [] if root is None else [path for pattern in patterns for path in root.glob(pattern)]
 
