@@ -25,7 +25,7 @@ from .formula import Derivation
 from .gains import outgrown
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
-from .table import Kind, PlacementTable
+from .table import ConversionKind, PlacementTable
 from .tracing import INTEGERS, Indices, Placement, as_integers, encode, model_tensors, tensor_format
 from .verification import Verified, Verifier
 
@@ -159,7 +159,7 @@ class Group:
     table: PlacementTable
     memory: Memory
     span: torch.Tensor = dataclasses.field(repr=False)
-    kind: Kind
+    kind: ConversionKind
     members: Indices
     """The positions of this group's rows among all rows that were grouped."""
     starts: Indices

@@ -25,7 +25,7 @@ from .parameter_patcher import Elements, Group, Patcher
 from .sums.plan import ReadPlan, ReadPlans, Sums, by_target
 from .sums.sweep import Cursor, Sweep
 from .sums.torch_kernel import narrowed
-from .table import Kind, offsets
+from .table import ConversionKind, offsets
 from .tracing import Axis, Indices, Placement
 
 _FLOATS: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
@@ -85,11 +85,11 @@ def _is_exact(source: torch.dtype, stored: torch.dtype) -> bool:
     return source == stored or ({source, stored} <= _WHOLE_NUMBERS and stored.itemsize >= source.itemsize)
 
 
-def _stored(kind: Kind) -> torch.dtype:
+def _stored(kind: ConversionKind) -> torch.dtype:
     return kind.field.dtype if kind.field else kind.target
 
 
-def _plan(axes: Sequence[Axis], kind: Kind, form: Form) -> ReadPlan:
+def _plan(axes: Sequence[Axis], kind: ConversionKind, form: Form) -> ReadPlan:
     nibbles, width, cast = kind.bits // 4, min(kind.bits, 8 * kind.source.itemsize), (kind.source, _stored(kind))
     places = tuple((form.offsets * nibbles).ravel().tolist())
     plan = ReadPlan(by_target(axes, nibbles), kind.bits, width, offsets=places, fields=len(form.fields))

@@ -19,7 +19,7 @@ BATCH: Final = 1 << 22
 _OTHER_FORMAT: Final = -2
 
 
-class Kind(NamedTuple):
+class ConversionKind(NamedTuple):
     """The conversion from checkpoint values to units. A unit is a parameter's element, or a bit field if one is set."""
 
     source: torch.dtype
@@ -63,14 +63,16 @@ class PlacementTable:
         self.placements = [each for group in direct.values() for each in group]
         self.sources = sources
         parameters: dict[str, int] = {}
-        kinds: dict[Kind, int] = {}
+        kinds: dict[ConversionKind, int] = {}
         shapes: dict[tuple[object, ...], int] = {}
         self.shapes: list[Shape] = []
         columns = []
         for each in self.placements:
             key = each.axes, each.copies, sources[each.tensor][0], dtypes[each.parameter], each.field
             if (shape := shapes.setdefault(key, len(shapes))) == len(self.shapes):
-                self.shapes.append(Shape(merged(each.axes), each.copies, kinds.setdefault(Kind(*key[2:]), len(kinds))))
+                self.shapes.append(
+                    Shape(merged(each.axes), each.copies, kinds.setdefault(ConversionKind(*key[2:]), len(kinds)))
+                )
             columns += [parameters.setdefault(each.parameter, len(parameters)), shape]
             columns += [each.source_offset, each.target_offset]
         self.parameters, self.kinds = list(parameters), list(kinds)

@@ -22,7 +22,7 @@ from .device_memory import Memory
 from .devices import Devices
 from .sums.plan import ADDRESS, BEGIN, BITS, END, PLAN, ReadPlan, ReadPlans, Sums, by_target
 from .sums.sweep import UNIT_COST, Cursor, Sweep
-from .table import Kind, PlacementTable, Shape, merged, offsets
+from .table import ConversionKind, PlacementTable, Shape, merged, offsets
 from .tracing import Axis, Field, Indices
 
 THREADS: Final = max(1, min(8, len(os.sched_getaffinity(0)), int(cpu_quota() or os.cpu_count() or 1) // 8))
@@ -60,7 +60,7 @@ class _Reading(NamedTuple):
     """If the loader casts the values, `source` reads a contiguous copy that this field has cast."""
 
     @classmethod
-    def of(cls, shape: Shape, kind: Kind) -> _Reading:
+    def of(cls, shape: Shape, kind: ConversionKind) -> _Reading:
         field = kind.field or Field(kind.target, 0, kind.bits)
         cast = field if field.dtype != kind.source or field.fnuz or field.table else None
         nibbles, stored = kind.bits // 4, 2 * field.dtype.itemsize
