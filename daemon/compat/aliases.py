@@ -490,7 +490,7 @@ ALIASES: Final = {
     "daemon.local.engines.openai": _to("daemon.gateway.drivers.openai"),
     "daemon.local.engines.placement": _to("daemon.engines.placement.tracing"),
     "daemon.local.engines.plugin_protocol": _to("daemon.engines.plugin_protocol"),
-    "daemon.local.engines.routes": _to("daemon.gateway.drivers.routes"),
+    "daemon.local.engines.routes": _to("daemon.gateway.drivers.routes", Kind="RouteKind"),
     "daemon.local.engines.sglang": _to("daemon.gateway.drivers.sglang"),
     "daemon.local.engines.sglang_loader": _to("daemon.engines.sglang_loader"),
     "daemon.local.engines.sglang_plugin": _to("daemon.engines.sglang_plugin"),

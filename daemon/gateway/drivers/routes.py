@@ -9,7 +9,7 @@ from typing import Final
 _STORED: Final = "/v1/responses/{id} /{route}/derender"
 
 
-class Kind(Enum):
+class RouteKind(Enum):
     """How the gateway treats a route."""
 
     BLOCKED = auto()
@@ -28,12 +28,12 @@ class Routes:
     """One engine's routes, given as whitespace-separated paths. `{name}` matches any text."""
 
     def __init__(self, *, blocked: str = "", salted: str = "", unsalted: str = "", passive: str = "") -> None:
-        groups = zip(Kind, (blocked, salted, unsalted, passive, _STORED), strict=True)
+        groups = zip(RouteKind, (blocked, salted, unsalted, passive, _STORED), strict=True)
         self._kinds = {path.rstrip("/"): kind for kind, paths in groups for path in paths.split()}
         self._patterns = [(re.sub(r"\{\w+\}", ".+", path), kind) for path, kind in self._kinds.items() if "{" in path]
         self.blocked = frozenset(blocked.split())
 
-    def kind(self, path: str) -> Kind | None:
+    def kind(self, path: str) -> RouteKind | None:
         """Return a path's class, or None if it is unknown."""
         path = path.rstrip("/")
         return self._kinds.get(path) or next((kind for each, kind in self._patterns if re.fullmatch(each, path)), None)

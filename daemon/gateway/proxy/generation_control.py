@@ -26,7 +26,7 @@ from ..admission import AdmissionGate
 from ..core.events import Held
 from ..core.state import RUNNING, Pause
 from ..drivers.base import Engine, EngineError
-from ..drivers.routes import PAUSES, RESUMES, Kind
+from ..drivers.routes import PAUSES, RESUMES, RouteKind
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from ..response_stamp import assemble, members
 from ..update.pause import PauseControl
@@ -171,7 +171,7 @@ class GenerationControl:
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
         """Proxy a request, so that an abort also reaches it while it waits at the gate."""
-        if self._engine.routes.kind(request.path) is not Kind.SALTED:
+        if self._engine.routes.kind(request.path) is not RouteKind.SALTED:
             return await self._proxy.handle(request)
         task = asyncio.current_task()
         assert task is not None
@@ -351,7 +351,7 @@ class GenerationControl:
         async def follow(request: web.Request, handler: Handler) -> web.StreamResponse:
             if (record := request.headers.get(PAUSE_HEADER)) and PAUSE_CALL_HEADER not in request.headers:
                 is_followed = record == self._report[PAUSE_HEADER] or await self._follow(record, right)
-                if self._engine.routes.kind(request.path) in {Kind.SALTED, Kind.UNSALTED} and not self._mode:
+                if self._engine.routes.kind(request.path) in {RouteKind.SALTED, RouteKind.UNSALTED} and not self._mode:
                     if not is_followed:
                         raise PauseNotFollowedError("the router is paused, and this gateway cannot check its right")
                     if self._is_behind():

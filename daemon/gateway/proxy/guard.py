@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler, Middleware
 from ....protocol.ids import digest
 from ..access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER, is_preflight
 from ..drivers.limits import EngineLimits
-from ..drivers.routes import SGLANG, UPDATES, VLLM, Kind, Routes
+from ..drivers.routes import SGLANG, UPDATES, VLLM, RouteKind, Routes
 from ..errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
 from .control_right import ControlRight
 
@@ -61,13 +61,13 @@ def need_of(request: web.Request, routes: Routes) -> Need:
     is_own = "path" not in request.match_info  # the proxy's route is /{path}
     if is_own and path in _STATUS:
         return Need.NOTHING
-    if not is_own and routes.kind(path) is Kind.BLOCKED:
+    if not is_own and routes.kind(path) is RouteKind.BLOCKED:
         return Need.KEY  # the proxy refuses it to everybody
     # An engine of kind "openai" may be either of these.
     kinds = {each.kind(path) for each in (routes, VLLM, SGLANG)}
-    if (is_own or kinds & {Kind.PASSIVE, Kind.BLOCKED}) and _HARMLESS.kind(path) is None:
+    if (is_own or kinds & {RouteKind.PASSIVE, RouteKind.BLOCKED}) and _HARMLESS.kind(path) is None:
         return Need.RIGHT
-    runs_model = kinds & {Kind.SALTED, Kind.UNSALTED} and not is_preflight(request)
+    runs_model = kinds & {RouteKind.SALTED, RouteKind.UNSALTED} and not is_preflight(request)
     enters_gate = runs_model or not is_read or request.body_exists
     is_constrained = any(name.lower().startswith("x-weight-version") for name in request.headers)
     return Need.KEY if enters_gate or is_constrained else Need.NOTHING

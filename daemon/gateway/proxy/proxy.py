@@ -26,7 +26,7 @@ from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
 from ..core.events import Cached
 from ..drivers.base import Engine, EngineError, member
-from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES, Kind
+from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES, RouteKind
 from ..errors import (
     EngineTimeoutError,
     EngineUnavailableError,
@@ -56,7 +56,7 @@ _KEEP_ALIVE_S: Final = 4.0
 closing is one that failed for no reason."""
 _CONNECT_S: Final = 5.0
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_RUNS_MODEL: Final = frozenset({Kind.SALTED, Kind.UNSALTED})
+_RUNS_MODEL: Final = frozenset({RouteKind.SALTED, RouteKind.UNSALTED})
 _STORING: Final = {"/v1/responses": ("request_id", "resp_"), "/open_session": ("session_id", "")}
 """By route, the field that names what vLLM or SGLang stores, and the prefix that the name needs."""
 _UNGUESSABLE: Final = 32
@@ -151,7 +151,7 @@ class Proxy:
             self._handlers[task] = chosen
             task.add_done_callback(lambda done: self._handlers.pop(done, None))
         kind = self._engine.routes.kind(request.path)
-        if kind is Kind.BLOCKED:
+        if kind is RouteKind.BLOCKED:
             why = f"{request.path[:200]} controls the engine: only the gateway may call it"
             if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES, CHECKER):
                 why += "; for slime, miles or prime-rl, start the gateway with --update-calls wait"
@@ -169,7 +169,7 @@ class Proxy:
         constraint = find_constraint(request, body or {})
         if request.method in _SAFE and constraint.is_empty and not runs_model:
             return await self._forward(exchange)
-        if kind is Kind.STORED:
+        if kind is RouteKind.STORED:
             if not constraint.is_empty:
                 raise InvalidConstraintError("a version constraint cannot apply to the output of an earlier request")
             return await self._forward(exchange)
@@ -252,7 +252,7 @@ class Proxy:
             raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
 
     def _rewrite(
-        self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None, *, mixed: bool
+        self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: RouteKind | None, *, mixed: bool
     ) -> None:
         """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights.
 
@@ -266,7 +266,7 @@ class Proxy:
         if body is not None:
             constrained = body.pop("weight_version", None) is not None
             body |= changes
-            if kind is Kind.SALTED:
+            if kind is RouteKind.SALTED:
                 path = exchange.request.path.rstrip("/")
                 weights = self._follow_session(exchange, body, path, mixed=mixed) or weights
                 exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
@@ -279,7 +279,7 @@ class Proxy:
                     return
             elif constrained or changes:
                 exchange.body = assemble(body)
-        if kind is not Kind.PASSIVE:
+        if kind is not RouteKind.PASSIVE:
             self._gate.dispatch(Cached([exchange.stream]))
 
     def _follow_session(self, exchange: ProxiedRequest, body: Members, path: str, *, mixed: bool) -> list[Applied]:

@@ -19,7 +19,7 @@ from wanlab.nat import missing, nat
 from daemon.gateway import host
 from patchswarm.daemon.client.fleet import Controller
 from patchswarm.daemon.gateway.access import CALL_HEADER, CLUSTER_HEADER, NODE_HEADER, STREAM_HEADER, Access
-from patchswarm.daemon.gateway.drivers.routes import SGLANG, VLLM, Kind
+from patchswarm.daemon.gateway.drivers.routes import SGLANG, VLLM, RouteKind
 from patchswarm.daemon.gateway.proxy.proxy import Proxy
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.protocol.ids import digest
@@ -122,10 +122,10 @@ async def test_no_control_route_serves_a_guest_and_every_other_route_does(open_g
             if method == "GET" and path not in table and (method, path) not in own and answer.status == 404:
                 continue  # neither the gateway nor the engine has it
             assert answer.status == 403, spelled
-            is_blocked = table.get(path) is Kind.BLOCKED and (method, spelled) not in own
+            is_blocked = table.get(path) is RouteKind.BLOCKED and (method, spelled) not in own
             assert is_blocked or "patchswarm control grant" in answer.json()["error"]["message"], spelled
     await assert_untouched(gateway, engine, calls)
-    for path in (path for path, kind in table.items() if kind in {Kind.SALTED, Kind.UNSALTED}):
+    for path in (path for path, kind in table.items() if kind in {RouteKind.SALTED, RouteKind.UNSALTED}):
         assert (await guest.ask(path, {"model": "model", "prompt": "hi", "text": "hi"})).status != 403, path
     for path in ("/health", "/v1/models", "/metrics", "/v1/loads", "/tokenize", "/get_server_info"):
         assert (await guest.ask(path)).status != 403, path
