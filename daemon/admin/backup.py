@@ -28,7 +28,7 @@ from ..pki.identity import Identity, load_for_start, write_token
 from ..pki.known_peers import store_peers
 from ..pki.stored import open_catalog, read_gossip, stored_gossip
 from ..publish.restore_guard import Backup
-from .inventory import Inventory, is_saved
+from .inventory import StateInventory, is_saved
 
 MAX_BYTES: Final = 1 << 30
 _PEERS: Final = "peers.json"
@@ -42,7 +42,7 @@ def create(home: Home) -> bytes:
     home.check()
     own = Identity.load(home)
     # A watcher's state is read first, so that it names no version that the signed log lacks.
-    files = {str(path.relative_to(home.root)): path.read_bytes() for path in Inventory(home.root, None).saved()}
+    files = {str(path.relative_to(home.root)): path.read_bytes() for path in StateInventory(home.root, None).saved()}
     peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
     files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
     buffer = io.BytesIO()
@@ -56,7 +56,7 @@ def create(home: Home) -> bytes:
 
 def omitted(home: Home) -> list[Path]:
     """Return what a restored node would miss: pins, and the secrets that config.toml names outside a backup."""
-    config, inventory = Config.load(home), Inventory(home.root, None)
+    config, inventory = Config.load(home), StateInventory(home.root, None)
     local, gateway = config.local, config.gateway
     secrets = [local.token_file, local.publish_token_file, local.admin_token_file, gateway.group_token_file]
     secrets += map(Path, filter(None, (gateway.engine_key_file, gateway.token_file, gateway.tls_cert, gateway.tls_key)))

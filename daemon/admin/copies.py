@@ -12,7 +12,7 @@ from ...protocol.gossip.state import Gossip
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...storage.pins import list_pins
 from ...storage.shares.baseline import Baseline
-from .inventory import Inventory
+from .inventory import StateInventory
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class Copies:
 
     gossip: Gossip
     node: bytes
-    inventory: Inventory
+    inventory: StateInventory
     online: AbstractSet[bytes]
     mirrored: Mapping[str, AbstractSet[bytes]]
 

@@ -29,7 +29,7 @@ from ..pki.stored import open_catalog, query, read_gossip, stored_gossip
 from ..runtime.peer_credentials import peer_credentials
 from ..trainer.transport.messages import socket_path
 from .copies import Copies
-from .inventory import Inventory, delete
+from .inventory import StateInventory, delete
 
 STOP_TIMEOUT_S: Final = 60.0
 
@@ -96,7 +96,7 @@ def _stored_only_copies(home: Home, own: Identity, config: Config) -> set[str]:
     """Say what exists only here, according to what the daemon last heard."""
     gossip = read_gossip(own, home, ObjectKind.HEADER, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
     online = {node for node, record in gossip.nodes.items() if not record.stopped}
-    copies = Copies(gossip, own.node_id, Inventory(home.root, config.storage.slot_dir), online, {})
+    copies = Copies(gossip, own.node_id, StateInventory(home.root, config.storage.slot_dir), online, {})
     marks = {row[0]: row[1:] for row in query(home, "SELECT stream, epoch, version FROM marks")}
     return {copies.only_here(stream, marks.get(stream)) for stream in gossip.streams} - {""}
 
@@ -127,7 +127,7 @@ def _delete_state(home: Home, own: Identity, config: Config) -> None:
     is_ours, streams = home_id is not None and home_of(slot_dir) == home_id, {*gossip.streams, *gossip.deleted}
     if config.local.socket.parent == home.root:
         delete((config.local.socket, socket_path(config.local.socket)))
-    delete(Inventory(home.root, slot_dir if is_ours else None).everything(streams))
+    delete(StateInventory(home.root, slot_dir if is_ours else None).everything(streams))
     emptied = [slot_dir / stream for stream in streams] if is_ours else []
     emptied += [folder for folder in (slot_dir, *slot_dir.parents) if home.root in folder.parents]
     for folder in emptied:

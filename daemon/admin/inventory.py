@@ -85,7 +85,7 @@ def is_saved(name: str) -> bool:
 
 
 @dataclass(frozen=True)
-class Inventory:
+class StateInventory:
     """Finds one node's state. `slot_dir` is None if that directory belongs to another home."""
 
     home: Path

@@ -16,7 +16,7 @@ from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
 from ..admin.copies import Copies
-from ..admin.inventory import Inventory, delete
+from ..admin.inventory import StateInventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
 from ..config.schema import NOT_SERVED, Config
@@ -60,7 +60,7 @@ class StreamLifecycle:
         self._swarm = context.driver.swarm
         self._gossip = context.driver.swarm.gossip
         self._pins = pins
-        self._inventory = Inventory(context.store.root.parent, host.config.storage.slot_dir)
+        self._inventory = StateInventory(context.store.root.parent, host.config.storage.slot_dir)
         self._started_s = time.monotonic()
         self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
         self._blocked: dict[str, str] = {}

@@ -12,7 +12,7 @@ from support.streams import read_tree, write_tree
 
 from patchswarm import Client
 from patchswarm.daemon.admin import backup
-from patchswarm.daemon.admin.inventory import Inventory
+from patchswarm.daemon.admin.inventory import StateInventory
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
@@ -163,7 +163,7 @@ class Cluster:
     def unclaimed(self, name):
         """Return the files of a home that no kind of state accounts for."""
         root = self.homes[name].root
-        inventory = Inventory(root, root / "slots")
+        inventory = StateInventory(root, root / "slots")
         while True:
             with contextlib.suppress(FileNotFoundError):  # the daemon renames slots meanwhile
                 claimed = set(inventory.everything([STREAM]))
