@@ -1,4 +1,4 @@
-"""Keep the released holdings and offers of a sharded publish, which itself uses `Parts` and `Inventory`."""
+"""Keep the released holdings and offers of a sharded publish, which itself uses `Parts` and `RankInventory`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Pickle the objects that ranks send each other, so that ranks of 0.2.0 and of later releases can share a job.
 
-A pickle names each class by its module. The classes that have moved since 0.2.0 therefore travel under their old names.
+A pickle refers to a class by its module and name. A class that has moved or been renamed since 0.2.0 therefore travels
+under its old path.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ _SENT_AS: Final = {
     }.items()
 }
 _RECEIVED_AS: Final = {released: current for current, released in _SENT_AS.items()}
+_CLASS_SENT_AS: Final = {"RankInventory": "Inventory"}
+_CLASS_RECEIVED_AS: Final = {released: current for current, released in _CLASS_SENT_AS.items()}
+"""Renamed classes of the modules in `_SENT_AS`."""
 
 
 def dumps(value: object) -> bytes:
@@ -40,7 +44,8 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         # pickle refuses to write a class under a name that it does not have, so the receiver looks the name up.
         if isinstance(value, type) and value.__module__ in _SENT_AS:
-            return pkgutil.resolve_name, (f"{_SENT_AS[value.__module__]}:{value.__qualname__}",)
+            name = _CLASS_SENT_AS.get(value.__qualname__, value.__qualname__)
+            return pkgutil.resolve_name, (f"{_SENT_AS[value.__module__]}:{name}",)
         if value is errors.OutOfStepError:  # a rank of 0.2.0 lacks it, and gets its base class
             return getattr, (errors, value.__name__, errors.ShardedPublishError)
         if value is errors:
@@ -52,7 +57,9 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("pkgutil", "resolve_name"):
             return _resolve  # the memo keeps it, so a closure over `self` would keep all that was loaded in a cycle
-        return super().find_class(_RECEIVED_AS.get(module, module), name)
+        if module in _RECEIVED_AS:
+            module, name = _RECEIVED_AS[module], _CLASS_RECEIVED_AS.get(name, name)
+        return super().find_class(module, name)
 
 
 def _resolve(path: str) -> Any:

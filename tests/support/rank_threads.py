@@ -40,7 +40,7 @@ class Job:
         self._turn = threading.Lock()  # the pretend device has one stream, which is not thread-safe
         parts = list(map(Parts, exports))
         inventories = [
-            schedule.Inventory(**vars(inventory_of(*each)) | {"samples": samples_of(each[1], Reader())})
+            schedule.RankInventory(**vars(inventory_of(*each)) | {"samples": samples_of(each[1], Reader())})
             for each in zip(exports, parts, strict=True)
         ]
         inventories = schedule.without_replaced_copies(inventories)

@@ -25,7 +25,7 @@ from ..tensors.description import Export
 from .assignment import Piece
 from .group import PeerFailedError, RankGroup
 from .parts import INPUT, Parts, cut_from
-from .schedule import Cut, Inventory, Schedule, Task
+from .schedule import Cut, RankInventory, Schedule, Task
 
 if TYPE_CHECKING:
     from ..quantization.quantizer import Quantizer
@@ -51,9 +51,9 @@ class Buffer:
         return self._memory[:size]
 
 
-def inventory_of(export: Export, parts: Parts) -> Inventory:
+def inventory_of(export: Export, parts: Parts) -> RankInventory:
     """Return this rank's tensors, boxes and conversions for the leader's planning. The samples are left empty."""
-    return Inventory(
+    return RankInventory(
         export.specs,
         {name: spec for name, spec in parts.specs.items() if name not in export.specs},
         {name: list(boxes) for name, boxes in parts.boxes.items() if boxes},

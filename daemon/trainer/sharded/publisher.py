@@ -39,7 +39,7 @@ from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .parts import Parts
 from .recovery import Recovery
-from .schedule import Inventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
+from .schedule import RankInventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
 from .sender import ALIGNMENT, Sender, SendPlan
 
 T = TypeVar("T")
@@ -342,10 +342,10 @@ class _Publish:
         generated: dict[str, bytes] = {}
         departures: dict[str, Sequence[str]] = {}
 
-        def offer() -> Inventory:
+        def offer() -> RankInventory:
             return replace(inventory_of(export, self._parts), samples=samples_of(self._parts, self._publisher.reader))
 
-        def decide(offers: list[Inventory]) -> list[_Plan]:
+        def decide(offers: list[RankInventory]) -> list[_Plan]:
             inventories = without_replaced_copies(offers)
             specs.update(checkpoint_specs(inventories))
             self._require_head()
@@ -381,7 +381,7 @@ class _Publish:
     def _new_exchange(self, schedule: Schedule) -> Exchange:
         return Exchange(self._group, schedule, self._export, self._parts, self._publisher.reader)
 
-    def _must_gather(self, inventories: Sequence[Inventory]) -> bool:
+    def _must_gather(self, inventories: Sequence[RankInventory]) -> bool:
         """Return whether to gather the model on the leader. Raise if it can be neither gathered nor sent in parts."""
         daemons, known = self._daemons.values(), inventories[self._group.root].conversions.keys()
         one_daemon = len({each.node for each in daemons}) <= 1 and all(

@@ -73,7 +73,7 @@ class Schedule:
 
 
 @dataclass(frozen=True)
-class Inventory:
+class RankInventory:
     """The tensors, boxes and conversions that one rank reports to the leader."""
 
     specs: Mapping[str, Spec]
@@ -92,13 +92,13 @@ class Inventory:
     """See `Quantizer.reference`."""
 
 
-def share_specs(inventory: Inventory, seen: dict[int, Mapping[str, Spec]]) -> Inventory:
+def share_specs(inventory: RankInventory, seen: dict[int, Mapping[str, Spec]]) -> RankInventory:
     """Return an inventory that uses an earlier one's `specs` if they are equal. With FSDP, each rank lists them all."""
     earlier = seen.setdefault(hash(tuple(inventory.specs)), inventory.specs)
     return replace(inventory, specs=earlier) if earlier == inventory.specs else inventory
 
 
-def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:
+def checkpoint_specs(inventories: Sequence[RankInventory]) -> dict[str, Spec]:
     """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
     for rank, each in enumerate(inventories):
         if each.reference != inventories[0].reference:
@@ -111,7 +111,7 @@ def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:
     return specs
 
 
-def without_replaced_copies(inventories: Sequence[Inventory]) -> list[Inventory]:
+def without_replaced_copies(inventories: Sequence[RankInventory]) -> list[RankInventory]:
     """Drop the conversions that copy a tensor from the served checkpoint, if any rank has the trained tensor."""
     copies = {outputs for each in inventories for outputs, inputs in each.conversions.items() if not inputs}
     replaced = {
@@ -120,7 +120,7 @@ def without_replaced_copies(inventories: Sequence[Inventory]) -> list[Inventory]
         if any(outputs[0] in each.specs and each.conversions.get(outputs) != () for each in inventories)
     }
 
-    def without(inventory: Inventory) -> Inventory:
+    def without(inventory: RankInventory) -> RankInventory:
         kept = {key: inputs for key, inputs in inventory.conversions.items() if inputs or key not in replaced}
         return inventory if len(kept) == len(inventory.conversions) else replace(inventory, conversions=kept)
 
@@ -128,7 +128,7 @@ def without_replaced_copies(inventories: Sequence[Inventory]) -> list[Inventory]
 
 
 def schedules(
-    inventories: Sequence[Inventory],
+    inventories: Sequence[RankInventory],
     specs: Mapping[str, Spec],
     nodes: Sequence[bytes],
     quantization: Quantizer | None,
@@ -156,7 +156,7 @@ def schedules(
 class _Planner:
     def __init__(
         self,
-        inventories: Sequence[Inventory],
+        inventories: Sequence[RankInventory],
         specs: Mapping[str, Spec],
         nodes: Sequence[bytes],
         quantization: Quantizer | None,

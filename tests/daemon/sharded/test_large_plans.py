@@ -8,13 +8,13 @@ import pytest
 
 from patchswarm.daemon.trainer.errors import BadTensorError
 from patchswarm.daemon.trainer.pickling import dumps, loads
-from patchswarm.daemon.trainer.sharded.schedule import Inventory, checkpoint_specs, share_specs
+from patchswarm.daemon.trainer.sharded.schedule import RankInventory, checkpoint_specs, share_specs
 from patchswarm.daemon.trainer.tensors.arrays import Cast, planned_spec
 
 
 def received(rows):
     specs = {f"experts.{number}": planned_spec("", np.zeros((rows, 2), np.float32), Cast()) for number in range(9)}
-    return loads(dumps(Inventory(specs, {}, {}, {}, is_sharded=True)))
+    return loads(dumps(RankInventory(specs, {}, {}, {}, is_sharded=True)))
 
 
 def test_equal_lists_of_tensors_are_kept_once():

@@ -13,7 +13,7 @@ from patchswarm import Publisher
 from patchswarm.daemon.trainer import pickling
 from patchswarm.daemon.trainer.errors import OutOfStepError
 from patchswarm.daemon.trainer.sharded.assignment import Piece
-from patchswarm.daemon.trainer.sharded.schedule import Cut, Inventory, Round, Schedule, Task
+from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory, Round, Schedule, Task
 from patchswarm.daemon.trainer.tensors.arrays import Spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
 
@@ -79,7 +79,7 @@ def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
     cut = Cut("a", box)
     task = Task((Piece("a", 0, 16),), {cut: [(1, box)]})
     sent = (
-        Inventory(specs, {}, {"a": [box]}, {}, True, {cut: b"sample"}),
+        RankInventory(specs, {}, {"a": [box]}, {}, True, {cut: b"sample"}),
         Schedule([Round({1: [cut]}, {}, [task])], [cut], {}, specs),
     )
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"

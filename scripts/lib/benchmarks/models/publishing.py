@@ -22,7 +22,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from patchswarm import Client, Publisher, Shard
 from patchswarm.daemon.trainer.pickling import dumps, loads
 from patchswarm.daemon.trainer.sharded import group, publisher
-from patchswarm.daemon.trainer.sharded.schedule import Cut, Inventory
+from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory
 from patchswarm.daemon.trainer.tensors.arrays import shared_spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
 from patchswarm.daemon.trainer.tensors.description import SCALE
@@ -109,14 +109,14 @@ def as_shards(boxes: dict[str, Box], tensors: Tensors) -> dict[str, Shard]:
     }
 
 
-def inventories(held: list[dict[str, Box]], tensors: Tensors, *, lists_all: bool) -> Iterator[Inventory]:
+def inventories(held: list[dict[str, Box]], tensors: Tensors, *, lists_all: bool) -> Iterator[RankInventory]:
     """Yield what each rank reports. With `lists_all`, that includes the tensors of which it has no part."""
     specs = {name: shared_spec(*each, size_bytes(*each), WIDTHS[each[0]]) for name, each in tensors.items()}
     for boxes in held:
         own = specs if lists_all else {n: specs[n] for name in boxes for n in (name, name + SCALE) if n in specs}
         matrices = [] if lists_all else [Cut(*each) for each in boxes.items() if len(each[1].start) > 1]
         samples = {cut: bytes(32) for cut in matrices}
-        yield Inventory(own, {}, {name: [box] for name, box in boxes.items()}, {}, is_sharded=True, samples=samples)
+        yield RankInventory(own, {}, {name: [box] for name, box in boxes.items()}, {}, is_sharded=True, samples=samples)
 
 
 class _Link:
