@@ -23,13 +23,13 @@ from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .disk.directories import Directory
 from .disk.state import Phase, write_layout
 from .doubts import ANYWHERE, Damage, Exposure
-from .inventory import Inventory, Slot, shown
+from .inventory import Slot, SlotInventory, shown
 
 
 class Auditor:
     """Notices slots that another process has changed or removed. Reads no file contents."""
 
-    def __init__(self, inventory: Inventory, exposure: Exposure, files: Files) -> None:
+    def __init__(self, inventory: SlotInventory, exposure: Exposure, files: Files) -> None:
         self._inventory = inventory
         self._lock = inventory.lock
         self._directories = inventory.directories
@@ -136,7 +136,7 @@ class Auditor:
 class Verifier:
     """Hashes slots and records the result. It uses `threads` threads unless a call asks for another number."""
 
-    def __init__(self, inventory: Inventory, auditor: Auditor, files: Files, threads: int) -> None:
+    def __init__(self, inventory: SlotInventory, auditor: Auditor, files: Files, threads: int) -> None:
         self._inventory = inventory
         self._lock = inventory.lock
         self._directories = inventory.directories

@@ -3,7 +3,7 @@
 Invariants: a slot that is being read or is leased is never free, so it is not reused or collected. The same holds for a
 pinned slot, unless it is withdrawn or deleted. No version below the high-water mark is served as the newest one.
 
-Locking: `Inventory.lock` guards all state here, the directories and the lease book. `highest`, `restate`, `reading`,
+Locking: `SlotInventory.lock` guards all state here, the directories and the lease book. `highest`, `restate`, `reading`,
 `end_read`, `pin`, `unpin`, `drop` and `delete_through` take it, in any thread. The other methods need it held.
 """
 
@@ -161,7 +161,7 @@ class HighWaterMark:
             )
 
 
-class Inventory:
+class SlotInventory:
     """One stream's slots and the holds on them. Slots beyond `count` are removed as soon as they are free."""
 
     def __init__(

@@ -22,7 +22,7 @@ from ..files import Files, mode_of
 from .checks import Auditor
 from .disk.directories import Directory
 from .doubts import Exposure
-from .inventory import HighWaterMark, Inventory, Slot
+from .inventory import HighWaterMark, Slot, SlotInventory
 from .leases import Held
 
 QUICK_AUDIT_FILES: Final = 512
@@ -50,7 +50,7 @@ class Leases:
     def __init__(
         self,
         stream: str,
-        inventory: Inventory,
+        inventory: SlotInventory,
         auditor: Auditor,
         mark: HighWaterMark,
         exposure: Exposure,

@@ -16,13 +16,13 @@ from ..files import Files
 from ..verify import DIGEST_BYTES, good_block
 from .disk.directories import Directory
 from .disk.relayout import make_anew
-from .inventory import Inventory, Slot
+from .inventory import Slot, SlotInventory
 
 
 class Repairer:
     """Repairs one stream's slots while they are not served."""
 
-    def __init__(self, inventory: Inventory, files: Files) -> None:
+    def __init__(self, inventory: SlotInventory, files: Files) -> None:
         self._inventory = inventory
         self._lock = inventory.lock
         self._directories = inventory.directories

@@ -28,7 +28,7 @@ from .checks import Auditor, Verifier
 from .disk.directories import Directories
 from .disk.page_cache import drop_pages
 from .doubts import ANYWHERE, Damage, DoubtLog, Exposure
-from .inventory import HighWaterMark, Inventory, shown
+from .inventory import HighWaterMark, SlotInventory, shown
 from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import
 from .leases import LeaseBook
 from .leasing import Leases
@@ -41,7 +41,7 @@ class SlotTable:
     doubts: DoubtLog
     mark: HighWaterMark
     exposure: Exposure
-    inventory: Inventory
+    inventory: SlotInventory
     auditor: Auditor
     verifier: Verifier
     repairer: Repairer
@@ -69,7 +69,7 @@ class SlotTable:
         self.doubts = DoubtLog(stream, catalog)
         self.mark = HighWaterMark(stream, catalog, self._directories, self._lock)
         self.exposure = Exposure(stream, self.doubts, self.mark.committed, self._directories, catalog, files)
-        self.inventory = Inventory(self._directories, self._book, self.mark, self.exposure, self._lock, count)
+        self.inventory = SlotInventory(self._directories, self._book, self.mark, self.exposure, self._lock, count)
         self.auditor = Auditor(self.inventory, self.exposure, files)
         self.verifier = Verifier(self.inventory, self.auditor, files, self._threads)
         self.repairer = Repairer(self.inventory, files)
