@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..client.discovery import find_daemon
+from ..client.daemon_address import find_daemon
 from ..config.home import Home
 from ..runtime import home_holder
 

@@ -22,7 +22,7 @@ from . import calls
 from .calls import ApiCall
 from .client import Client
 from .connection import DaemonAddress, decode, error_of
-from .discovery import find_daemon
+from .daemon_address import find_daemon
 from .errors import (
     BarrierTimeoutError,
     ConnectionLostError,

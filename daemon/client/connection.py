@@ -16,7 +16,7 @@ import msgspec
 
 from ..errors import BadInputError
 from ..runtime import home_holder
-from . import discovery
+from . import daemon_address
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
 from .job import job_header
 from .schemas import Problem
@@ -63,7 +63,7 @@ class DaemonAddress:
     """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token. None finds it."""
 
     def __init__(self, address: Path | str | None, token: str) -> None:
-        address, token = discovery.find_daemon(address), token.strip()  # a token file ends with a newline
+        address, token = daemon_address.find_daemon(address), token.strip()  # a token file ends with a newline
         if not (token.isascii() and token.isprintable()):
             raise BadInputError("the token is not one line of ASCII text; pass the contents of the home's file 'token'")
         self.path: Path | None = Path(address)

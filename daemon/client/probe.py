@@ -19,7 +19,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from ..config.units import parse_duration_s
-from .discovery import find_daemon
+from .daemon_address import find_daemon
 
 QUESTIONS: Final = ("healthz", "readyz")
 TIMEOUT_S: Final = 5.0

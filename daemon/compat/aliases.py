@@ -480,7 +480,7 @@ ALIASES: Final = {
     "daemon.local": _to(),
     "daemon.local.calls": _to("daemon.client.calls"),
     "daemon.local.client": _to("daemon.client.client", "daemon.client.errors"),
-    "daemon.local.connection": _to("daemon.client.connection", "daemon.client.discovery", "daemon.compat.client"),
+    "daemon.local.connection": _to("daemon.client.connection", "daemon.client.daemon_address", "daemon.compat.client"),
     "daemon.local.delta": _to("daemon.client.delta"),
     "daemon.local.engines": _to(),
     "daemon.local.engines.base": _to("daemon.gateway.drivers.base"),

@@ -1,10 +1,10 @@
-"""Keep a released function of the client that `discovery.find_daemon` has replaced."""
+"""Keep a released function of the client that `daemon_address.find_daemon` has replaced."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from ..client.discovery import find_daemon
+from ..client.daemon_address import find_daemon
 
 
 def default_socket() -> Path:

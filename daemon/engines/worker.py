@@ -16,9 +16,9 @@ import torch
 
 from ..client import calls
 from ..client.connection import DaemonAddress, read_json
+from ..client.daemon_address import find_daemon
 from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
-from ..client.discovery import find_daemon
 from ..client.errors import ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
 from ..client.schemas import TensorSums
 from ..errors import DaemonError

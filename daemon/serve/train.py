@@ -20,7 +20,7 @@ import structlog
 
 from ...storage.errors import StorageError
 from ..client.aio_client import AsyncClient
-from ..client.discovery import SOCKET_NAME
+from ..client.daemon_address import SOCKET_NAME
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
 from ..trainer.retry import TRANSIENT

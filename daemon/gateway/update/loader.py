@@ -15,7 +15,7 @@ from typing import Final, Literal
 import msgspec
 import structlog
 
-from ...client.discovery import find_daemon
+from ...client.daemon_address import find_daemon
 from ...engines import coverage, proof, tensor_names
 from ...engines.plugin_protocol import (
     ClearDoubt,

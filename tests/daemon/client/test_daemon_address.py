@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from patchswarm import AsyncClient, Client, Publisher
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.client import probe
-from patchswarm.daemon.client.discovery import find_daemon
+from patchswarm.daemon.client.daemon_address import find_daemon
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.integrations.settings import Settings
