@@ -337,7 +337,9 @@ ALIASES: Final = {
     "daemon.local.slime.target": _to("daemon.trainer.slime.writer"),
     "daemon.local.streams": _to("daemon.api.routes.streams"),
     "daemon.local.trainer.command": _to("daemon.cli.weights.watch"),
-    "daemon.local.trainer.finding": _to("daemon.trainer.watch.discovery", Sight="FolderState", Patience="SettleTimer"),
+    "daemon.local.trainer.finding": _to(
+        "daemon.trainer.watch.checkpoint_folders", Sight="FolderState", Patience="SettleTimer"
+    ),
     "daemon.local.trainer.layout": _to("daemon.trainer.layout_check"),
     "daemon.local.trainer.record": _to("daemon.trainer.watch.watcher_state", Record="WatcherState"),
     "daemon.local.trainer.run": _to("daemon.trainer.watch.watcher"),
@@ -534,7 +536,7 @@ ALIASES: Final = {
     "daemon.local.trainer.arrays": _to("daemon.trainer.tensors.arrays"),
     "daemon.local.trainer.collective": _to("daemon.trainer.collective"),
     "daemon.local.trainer.conversion": _to("daemon.trainer.export.conversion"),
-    "daemon.local.trainer.discovery": _to("daemon.trainer.watch.discovery"),
+    "daemon.local.trainer.discovery": _to("daemon.trainer.watch.checkpoint_folders"),
     "daemon.local.trainer.errors": _to("daemon.trainer.errors"),
     "daemon.local.trainer.export": _to("daemon.trainer.tensors.description"),
     "daemon.local.trainer.file_cast": _to("daemon.trainer.file_cast"),

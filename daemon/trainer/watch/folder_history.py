@@ -17,7 +17,7 @@ from ....protocol import ids
 from ....storage.checkpoint.file_kinds import is_index, is_weights, matches
 from ....storage.checkpoint.reader import scan
 from ....storage.verify import block_digests
-from .discovery import FolderState, natural
+from .checkpoint_folders import FolderState, natural
 from .watcher_state import Done
 
 _ENGINE_FILES: Final = ("*config.json", "tokenizer*", "*token*.json", "vocab.*", "merges.txt", "chat_template.*")

@@ -37,7 +37,7 @@ from ..errors import StagingError
 from ..file_filter import DEFAULT_EXCLUDES
 from ..saved import Prepared, SavedCheckpoint
 from ..slime.reader import applied
-from .discovery import (
+from .checkpoint_folders import (
     ACKNOWLEDGED,
     OFFERED,
     Finished,

@@ -7,7 +7,7 @@ import re
 import pytest
 from support.checkpoints import model, write
 
-from patchswarm.daemon.trainer.watch.discovery import SettleTimer, look, missing, natural, step_of
+from patchswarm.daemon.trainer.watch.checkpoint_folders import SettleTimer, look, missing, natural, step_of
 
 
 @pytest.fixture
