@@ -242,7 +242,7 @@ async function get(path) {
   const token = sessionStorage.getItem("token");
   const response = await fetch(path, { headers: token ? { Authorization: `Bearer ${token}` } : {}, cache: "no-store" })
     .catch(() => { throw new Error("The daemon does not answer. Retrying."); });
-  if (response.status === 401) throw new Error("Add #token=TOKEN to this page's address. The token is in the home's file 'token'.");
+  if (response.status === 401) throw new Error("Open the link that 'patchswarm status-page' prints. It ends in #token=TOKEN.");
   const body = await response.json();
   if (!response.ok) throw new Error([body.detail, body.remedy].filter(Boolean).join("; "));
   return body;

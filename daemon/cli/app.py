@@ -113,6 +113,7 @@ for _command in (
     rollback.unpin,
     streams.stream,
     status.status,
+    status.status_page,
     fleet.fleet,
     fleet.wait,
     status.versions,

@@ -50,6 +50,15 @@ def _listen(text: str) -> str:
     return address
 
 
+def _status_page(text: str) -> str:
+    from ..config.schema import Local
+
+    try:
+        return Local(tcp=listen_address(text, "127.0.0.1")).tcp
+    except ValueError:
+        raise ValueError(f"{text!r} is not a loopback address; write for example '127.0.0.1:7341'") from None
+
+
 def _rebuild(text: str) -> str:
     if (when := text.replace("-", "_")) not in {"each_step", "on_demand"}:
         raise ValueError(f"{text!r} is neither 'each-step' nor 'on-demand'")
@@ -186,6 +195,11 @@ model_size = click.option(
     metavar="SIZE",
     callback=size,
     help="Checkpoint size, for example 500GB. Checks that it fits, and selects one slot if two do not.",
+)
+status_page = click.option(
+    "--status-page",
+    type=Quantity("[host]:port", _status_page),
+    help="Serve the status page and the API on this loopback address, such as 127.0.0.1:7341.  [default: off]",
 )
 staging = click.option(
     "--staging",

@@ -51,6 +51,7 @@ _socket = click.option(
     help="Write the CA's key here instead of the home, to keep it offline.",
 )
 @_socket
+@options.status_page
 @options.slot_dir
 @options.model_size
 @options.json
@@ -65,6 +66,7 @@ def init(
     slot_dir: Path | None,
     model_bytes: int,
     as_json: bool,
+    status_page: str | None = None,
 ) -> None:
     """Create a cluster and its head node.
 
@@ -75,8 +77,9 @@ def init(
 
     storage = _storage(home, slot_dir, model_bytes, is_head=True)
     storage["baseline"] = "slot_dir" if slot_dir or is_on_volume(home.root) else "auto"
+    local = _local(socket, status_page)
     config = identity.init(
-        home, site=site, listen=listen, advertise=advertise, storage=storage, local=_local(socket), ca_dir=ca_dir
+        home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir
     )
     _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
 
@@ -123,6 +126,7 @@ def init(
     help="Network or domain that is dialed without the proxy; repeatable, or separated by commas.",
 )
 @_socket
+@options.status_page
 @options.slot_dir
 @options.rebuild
 @options.model_size
@@ -152,6 +156,7 @@ def enroll(
     proxy: str = "",
     no_proxy: tuple[str, ...] = (),
     socket: Path | None = None,
+    status_page: str | None = None,
     slot_dir: Path | None = None,
     model_bytes: int = 0,
     rebuild: str | None = None,
@@ -175,7 +180,7 @@ def enroll(
             listen=listen,
             advertise=advertise,
             storage=storage,
-            local=_local(socket),
+            local=_local(socket, status_page),
             streams=streams,
             addresses=address,
             told=told,
@@ -209,8 +214,9 @@ def _storage(
     return settings
 
 
-def _local(socket: Path | None) -> dict[str, object]:
-    return {"socket": socket.expanduser().absolute()} if socket else {}
+def _local(socket: Path | None, status_page: str | None) -> dict[str, object]:
+    settings: dict[str, object] = {"socket": socket.expanduser().absolute()} if socket else {}
+    return settings | {"tcp": status_page} if status_page else settings
 
 
 def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> None:
@@ -239,6 +245,8 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
     else:
         click.echo("others cannot dial it; set node.advertise in its config.toml if they should")
     click.echo(f"start it: patchswarm daemon --home {home.root}")
+    if config.local.tcp:
+        click.echo(f"for the link to its status page: patchswarm status-page --home {home.root}")
 
 
 @click.command()

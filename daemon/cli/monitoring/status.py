@@ -1,4 +1,4 @@
-"""The `status`, `versions` and `peers` commands."""
+"""The `status`, `status-page`, `versions` and `peers` commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...config.home import Home
+from ...config.home import Home, read_token
+from ...errors import ConfigError
 from .. import completers, console, options
 from ..connect import client_of
 from . import wording
@@ -48,6 +49,33 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
         click.echo("no streams yet; the head starts one with 'patchswarm publish DIR --stream NAME'")
     click.echo()
     _print_peers(peers)
+
+
+@click.command("status-page")
+@options.json
+@options.home
+def status_page(*, as_json: bool, home: Home) -> None:
+    """Print the link to this node's status page.
+
+    The link contains the token that allows reading, weights included, so keep it out of bug reports. To turn the page
+    on, give --status-page to 'init', 'join' or the first 'serve', or set local.tcp in config.toml.
+    """
+    from urllib.parse import quote
+
+    from ...config.schema import Config
+
+    home.check(write=False)
+    local = Config.load(home).local
+    if not local.tcp:
+        raise ConfigError(
+            "this node's status page is off",
+            remedy=f'set tcp = "127.0.0.1:7341" under [local] in {home.config}, and restart the daemon',
+        )
+    url = f"http://{local.tcp}/#token={quote(read_token(local.token_file), safe='')}"
+    if as_json:
+        console.print_json({"url": url})
+    else:
+        click.echo(url)
 
 
 @click.command()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from ...config.home import Home
+from ...config.units import parse_address
 from ...errors import BadInputError, HomeError, InUseError, RefusedError
 from ...runtime.home_holder import ElsewhereError
 from .. import connect, console, options
@@ -182,6 +183,8 @@ def serve(
     source = parse_base(base, command.program.parent) if base else None
     require_free(early.listen[0], early.listen[1], "--gateway-listen")
     require_free(HOST, engine_port, "--engine-port")
+    if joining["status_page"] and not home.is_initialised():
+        require_free(*parse_address(joining["status_page"]), "--status-page")
     if (nodes := command.placement).count > 1:
         if nodes.rank == 0:
             require_free(nodes.listen_host, group_port, "--group-port")
@@ -305,7 +308,7 @@ def _check_joined(home: Home, config: Config, token: str | None, joining: dict[s
                 remedy = "choose another --home, or run 'patchswarm leave' first"
                 raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
     stored = {name: getattr(config.node, name) for name in ("site", "listen", "advertise", "proxy")}
-    stored |= {"slot_dir": config.storage.slot_dir, "rebuild": config.storage.rebuild}
+    stored |= {"slot_dir": config.storage.slot_dir, "rebuild": config.storage.rebuild, "status_page": config.local.tcp}
     wanted = joining | {"slot_dir": joining["slot_dir"] and joining["slot_dir"].expanduser().absolute()}
     unset = {"listen": (None,)}
     ignored = [name for name in stored if wanted[name] not in (stored[name], *unset.get(name, (None, "", ())))]

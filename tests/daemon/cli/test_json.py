@@ -47,6 +47,7 @@ LINES = {
     "watch": "{directory} --stream qwen",
     "pull": "--stream qwen --out {directory}/out",
     "status": "",
+    "status-page": "",
     "versions": "--stream qwen",
     "verify": "--stream qwen",
     "peers": "",
@@ -152,6 +153,8 @@ def test_every_command_speaks_json(run, fake, own, stand_ins, tmp_path, name):
     directory = write(tmp_path / "model", model(layers=1, width=16))
     line = f"{name} {LINES[name]}".format(directory=directory, port=free_port()).split()
     home = None if name == "completion" else tmp_path / "new" if name in {"init", "join"} else own.home.root
+    if name == "status-page":
+        own.home.config.write_text(own.home.config.read_text().replace('# tcp = ""', 'tcp = ":7341"'))
     result = run(*line, "--json", home=home)
     documents = [json.loads(line) for line in result.stdout.splitlines()]
     assert all(isinstance(document, dict) for document in documents)
