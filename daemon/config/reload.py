@@ -21,7 +21,7 @@ RELOADABLE: Final = frozenset(
         "storage.verify_every_s",
     }
 )
-"""Keys that SIGHUP applies. Keep docs/operations.md in step."""
+"""Keys that SIGHUP applies."""
 
 
 class Reload(NamedTuple):

@@ -360,17 +360,18 @@ def test_a_head_and_a_rollout_make_their_homes_once(tmp_path):
         head.stop()
 
 
-# -- what docs/deploy.md says --------------------------------------------------------------------------------
+# -- what docs/deploy.md and its reference say ---------------------------------------------------------------
 
-PAGE = (ROOT / "docs/deploy.md").read_text()
+PAGE = (ROOT / "docs/deploy.md").read_text() + (ROOT / "docs/reference/operations.md").read_text()
 
 
 def test_every_file_that_the_page_names_is_there():
     named = re.findall(r"scripts/[\w./-]+[\w]", PAGE)
     assert named
     assert [name for name in named if not (ROOT / name).exists()] == []
-    linked = re.findall(r"\]\((\w+\.md)\)", PAGE)
-    assert [name for name in linked if not (ROOT / "docs" / name).exists()] == []
+    manifests = re.findall(r"`([\w/-]+\.yaml)`", PAGE)
+    assert manifests
+    assert [name for name in manifests if not (ROOT / "scripts/deploy/k8s" / name.split("k8s/")[-1]).exists()] == []
 
 
 @pytest.mark.parametrize("line", re.findall(r"(?:patchswarm|patchswarm:[\d.]+) ((?:invite|join|publish)\b.*)", PAGE))

@@ -1,4 +1,4 @@
-"""docs/security.md claims nothing that no test carries out, and its limits are those of the code."""
+"""docs/reference/security.md claims nothing that no test carries out, and its limits are those of the code."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ from patchswarm.protocol.swarm import availability, core, message_limit, patch_s
 from patchswarm.protocol.wire import encryption, enrollment, framing, layout, manifest, signatures
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "security.md").read_text()
+PAGE = (ROOT / "docs" / "reference" / "security.md").read_text()
 ATTACKS = Path(__file__).with_name("README.md").read_text()
 
 

@@ -123,7 +123,7 @@ def _newest(node, stream="qwen"):
 
 
 async def test_a_lost_ca_is_replaced_by_a_new_cluster_and_nothing_is_transferred(head, fleet, root, checkpoints):
-    """As docs/security.md says: a new `init`, `publish --base`, and new homes that name their old slots."""
+    """As docs/reference/security.md says: a new `init`, `publish --base`, and new homes that name their old slots."""
     directory = next(checkpoints)
     await head.publish("qwen", directory)
     member = await fleet()

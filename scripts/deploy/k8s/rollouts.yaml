@@ -1,4 +1,4 @@
-# A node beside each engine: on every host with a GPU. docs/deploy.md says what to change.
+# A node beside each engine: on every host with a GPU. docs/reference/operations.md says what to change.
 #
 # The token is not in this file. On the head: patchswarm invite --uses 100 --ttl 30d, and then
 #     kubectl create secret generic patchswarm-join --from-literal=token=TOKEN

@@ -1,5 +1,5 @@
 # One engine on several nodes, sized for a model of 1 TB. Each pod is one node, and the first runs the gateway.
-# For another engine, apply a copy in which "patchswarm-group" is replaced. docs/deploy.md says what to change.
+# For another engine, apply a copy in which "patchswarm-group" is replaced. See docs/reference/operations.md.
 #
 # The token is not in this file. Each new home spends one use of it. On the head: patchswarm invite --uses 100 --ttl 30d,
 # and then

@@ -28,7 +28,7 @@ SYSCTLS = {
     "ipv6/conf/all/disable_ipv6": "1",
     "ipv6/conf/default/disable_ipv6": "1",
     "ipv4/tcp_no_metrics_save": "1",  # no connection learns from an earlier run
-    "ipv4/tcp_slow_start_after_idle": "0",  # as docs/operations.md tells for long fat links
+    "ipv4/tcp_slow_start_after_idle": "0",  # as docs/reference/operations.md says for long fat links
 }
 
 

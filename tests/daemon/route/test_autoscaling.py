@@ -83,7 +83,7 @@ async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(root, monke
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
 def test_the_example_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/operations.md").read_text()
     example = pytest.importorskip("yaml").safe_load(re.search(r"```yaml\n(apiVersion: keda.*?)```", page, re.DOTALL)[1])
     reports = LoadReport(1, 80, 64, 16, 90), LoadReport(1, 10, 10, 0, 20)
     servers = tuple(ServerStats(name=str(number), id=number, report=each) for number, each in enumerate(reports))
