@@ -1,7 +1,7 @@
 """Publish each weight folder that slime writes, and make its engines wait for their host's copy.
 
 `publish_weights` is slime's post-write hook. `wait_for_weights` is the pre-read hook of slime's patched SGLang, for
-hosts that run `patchswarm write-deltas`. docs/frameworks/slime.md lists the flags.
+hosts that run `patchswarm write-deltas`. docs/frameworks/slime.md and docs/reference/frameworks.md list the flags.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from ..settings import settings_of
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The backend's settings; docs/frameworks/verl.md describes them. The token is left out, since verl logs these."""
+    """The backend's settings; see docs/reference/frameworks.md. The token is left out, since verl logs these."""
 
     endpoint: Annotated[str, msgspec.Meta(min_length=1)]
     stream: str = ""

@@ -1,6 +1,6 @@
 """miles's own train_async.py with the commands of its page, on real SGLang hosts. Run `scripts/test_slime miles`.
 
-The checkout decides which of the page's two recipes runs. One with `--rollout-external` needs the page's change.
+The checkout decides which recipe runs. One with `--rollout-external` needs the command and the change in the reference.
 """
 
 import os
@@ -16,6 +16,7 @@ from support import slime_jobs as jobs
 pytestmark = pytest.mark.timeout(3 * jobs.TIMEOUT_S)
 
 PAGE = "docs/frameworks/miles.md"
+REFERENCE = "docs/reference/frameworks.md"
 SHARDS = {
     "--custom-update-weight-post-write-path": "--custom-megatron-init-path",
     "miles.publish_weights": "miles.publish_from_shards",
@@ -24,8 +25,8 @@ SHARDS = {
 
 def job(fleet, rollouts, *flags, changes=None):
     is_rewritten = (Path(CHECKOUT) / "miles/ray/rollout/external_engine_provider.py").exists()
-    start = f"python3 train_async.py {'--hf-checkpoint' if is_rewritten else '--rollout-external'}"
-    words = jobs.command(PAGE, start, fleet.examples | {"gpus 8": "gpus 1", "engine 8": "engine 1"} | (changes or {}))
+    page, start = PAGE if is_rewritten else REFERENCE, "python3 train_async.py"
+    words = jobs.command(page, start, fleet.examples | {"gpus 8": "gpus 1", "engine 8": "engine 1"} | (changes or {}))
     words += ["--spec", "cpu_miles", "dense", "--use-rollout-logprobs", *flags]
     started = jobs.Job(fleet, CHECKOUT, words, rollouts=rollouts)
     started._line[started._line.index("cpu_slime")] = "cpu_miles"

@@ -70,7 +70,8 @@ def cluster(fleet, tmp_path_factory):
 
 def documented(*more, blocks=slice(-1, None)):
     """Parse commands in the docs with verl's own configuration. The last one is the checkpoint engine's."""
-    page = (Path(__file__).parents[3] / "docs" / "frameworks" / "verl.md").read_text()
+    docs = Path(__file__).parents[3] / "docs"
+    page = (docs / "frameworks" / "verl.md").read_text() + (docs / "reference" / "frameworks.md").read_text()
     commands = re.findall(r"verl\.trainer\.main_ppo(?: \.\.\.)?(.*?)```", page, re.DOTALL)[blocks]
     words = shlex.split(" ".join(commands).replace("\\\n", " "))
     with hydra.initialize_config_module("verl.trainer.config", version_base=None):
