@@ -49,6 +49,7 @@ from .config import (
     RouterConfig,
     trust,
 )
+from .haproxy_log import HaproxyLog
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
@@ -475,7 +476,8 @@ async def run_haproxy(config: RouterConfig) -> AsyncIterator[Haproxy]:
     """Run HAProxy for the duration of the context. Raises BadInputError, ConfigError or RouterError."""
     config = replace(config, haproxy_version=config.haproxy_version or await _installed_version())
     if config.connection_limit() < config.max_connections:
-        _log.warning("the hard limit on open files lowers --max-connections", to=config.connection_limit())
+        log = _log.info if config.max_connections == RouterConfig.max_connections else _log.warning
+        log("the hard limit on open files lowers --max-connections", to=config.connection_limit())
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")))
         config, retry_buffer = _link_key(config, folder), None
@@ -501,15 +503,18 @@ async def _process(socket: Path, configuration: str) -> AsyncIterator[asyncio.su
     process = await asyncio.create_subprocess_exec(
         *(find_haproxy(), "-db", "-f", os.fspath(file)),
         stdin=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
         start_new_session=True,
         preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),  # an orphan would keep the port
     )
+    assert process.stderr is not None
+    copying = asyncio.create_task(HaproxyLog().copy(process.stderr))
     try:
         yield process
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
-        await process.wait()
+        await asyncio.gather(process.wait(), copying)
 
 
 def _link_key(config: RouterConfig, folder: Path) -> RouterConfig:

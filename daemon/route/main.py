@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
+from ..client.errors import ForbiddenError, LocalError, UnknownRouteError, UnknownStreamError
 from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
 from ..gateway.drivers.routes import PAUSES
 from ..gateway.errors import InvalidRequestError
@@ -163,7 +163,10 @@ class _Syncer:
             self._failures.pop(event, None)
         except (LocalError, RouterError) as error:
             if self._failures.get(event) != str(error):
-                _log.warning(event, reason=str(error))
+                if isinstance(error, UnknownStreamError) and self._fleet is None:  # a router starts before its trainer
+                    _log.info("waiting for the stream's first version", stream=self._stream, reason=str(error))
+                else:
+                    _log.warning(event, reason=str(error))
             self._failures[event] = str(error)
 
 
@@ -172,11 +175,6 @@ async def _aborts(request: web.Request) -> bool:
     with contextlib.suppress(InvalidRequestError):  # the gateways answer it
         return await pause_mode(request) == "abort" if request.path in PAUSES else "/abort_request" in request.path
     return False
-
-
-async def keep_synced(client: AsyncClient, stream: str, selector: WorkerSelector, router: Haproxy) -> None:
-    """Sync until cancelled. While the daemon is down the list stays, and the router's health checks still apply."""
-    await _Syncer(client, stream, selector, None).run(router)
 
 
 @contextlib.asynccontextmanager

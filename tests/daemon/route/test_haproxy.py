@@ -26,12 +26,14 @@ from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.single import head_of, member_of, until
 from local_fleet import COMMAND, free_port
+from structlog.testing import capture_logs
 from support.certificates import write_certificate
 
 from daemon.gateway import host
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import BadInputError, ConfigError
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
+from patchswarm.daemon.route import haproxy_log
 from patchswarm.daemon.route.config import RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.workers import Worker
@@ -448,9 +450,10 @@ def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
 async def test_a_port_in_use_is_an_error():
     config = RouterConfig(listen=("127.0.0.1", free_port()))
     async with run_haproxy(config):
-        with pytest.raises(RouterError, match="exited"):
+        with capture_logs() as logged, pytest.raises(RouterError, match="exited"):
             async with run_haproxy(config):
                 pass
+    assert any("cannot bind socket" in each["event"] for each in logged if each["log_level"] == "error")
 
 
 async def test_the_command_follows_gateways_of_a_real_fleet(root):
@@ -459,9 +462,12 @@ async def test_the_command_follows_gateways_of_a_real_fleet(root):
         line = ("route", "--stream", "qwen", "--listen", address, "--home", head.home.root)
         route = await asyncio.create_subprocess_exec(COMMAND, *line, stderr=asyncio.subprocess.PIPE)
 
+        log = []
+
         async def logged(text):
-            while text not in (entry := await route.stderr.readline()):
-                assert entry
+            while not log or text not in log[-1]:
+                log.append(await route.stderr.readline())
+                assert log[-1]
 
         try:
             await logged(b"no stream")
@@ -473,5 +479,20 @@ async def test_the_command_follows_gateways_of_a_real_fleet(root):
             await logged(b"gateway removed")
         finally:
             route.terminate()
-            await route.communicate()  # ends only when haproxy has closed the pipe too
+            log += (await route.communicate())[1].splitlines()
         assert route.returncode == 0
+        assert [line for line in log if json.loads(line)["level"] != "info"] == []
+
+
+async def test_a_gateway_that_fails_its_check_is_warned_of_unless_it_is_removed_at_once(site, monkeypatch):
+    monkeypatch.setattr(haproxy_log, "LEAVING_S", 0.5)
+    leaving, dying = await site.gateway(1), await site.gateway(1)
+    with capture_logs() as logged:
+        haproxy, _ = await site.router([leaving, dying])
+        await asyncio.gather(leaving.close(), dying.close())
+        await until(lambda: any(f"{leaving.address} is DOWN, reason" in each["event"] for each in logged))
+        await haproxy.sync([dying.worker])
+        await until(lambda: any(each.get("server") == dying.address and "reason" in each for each in logged))
+        await asyncio.sleep(haproxy_log.LEAVING_S)  # the other's would be due by now
+    warnings = [(each["event"], each.get("server")) for each in logged if each["log_level"] not in {"debug", "info"}]
+    assert warnings == [("gateway failed its health check", dying.address)]
