@@ -16,6 +16,9 @@ from ..connect import client_of
 if TYPE_CHECKING:
     from ...client.fleet import FleetHost, Until
 
+_SHOW_S = 2.0
+"""On a terminal, `wait` asks in turns of this length, because each timeout names the stragglers."""
+
 
 @click.command()
 @options.stream
@@ -25,14 +28,15 @@ if TYPE_CHECKING:
 def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> None:
     """List the version that each host has committed and serves.
 
-    An engine on several nodes is one line, that of its first node. Another node is listed only while it has a problem
-    of its own, and always with --json. The same holds for a router's node, and for a host that serves other streams.
+    COMMITTED is the newest version that a host can make without the network. RELEASE is the version of patchswarm
+    that it runs. Nodes that need no gateway are listed only while they have a problem, or with --json: the other nodes
+    of a multi-node engine, a router's node, and hosts that serve other streams.
     """
     status = client_of(home, socket).fleet(stream)
     if as_json:
         console.print_json(status)
     else:
-        headers = ("HOST", "NODE", "SITE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
+        headers = ("HOST", "NODE", "SITE", "RELEASE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
         shown = [host for host in status.hosts if host.role != "worker" or (host.online and host.problem)]
         console.print_columns(headers, [_row(host) for host in shown])
 
@@ -43,6 +47,7 @@ def _row(host: FleetHost) -> list[str]:
         host.name,
         host.node[:10],
         host.site or "-",
+        host.release or "?",
         "-" if host.committed is None else str(host.committed),
         unknown if host.serving is None else str(host.serving),
         ",".join(each.url for each in host.gateways) or unknown,
@@ -73,7 +78,7 @@ def _state(host: FleetHost) -> str:
     "--until",
     type=click.Choice(["committed", "serving"], case_sensitive=False),
     default="serving",
-    help="committed: the host has the files, or can rebuild them by itself. serving: its engines have loaded them.",
+    help="committed: the host can make the version without the network. serving: its engines have loaded it.",
 )
 @click.option("--timeout", "timeout_s", type=options.DURATION, default="60s", help="When to give up; 0 checks once.")
 @options.home
@@ -96,9 +101,20 @@ def wait(
     """
     from ...client.errors import BarrierTimeoutError
 
-    start_s = time.monotonic()
+    start_s, client = time.monotonic(), client_of(home, socket)
     try:
-        result = client_of(home, socket).wait_fleet(stream, version, hosts=hosts, until=until, timeout_s=timeout_s)
+        with console.steps(quiet=as_json) as show:
+            turn_s = _SHOW_S if console.is_watched(quiet=as_json) else timeout_s
+            while True:
+                left_s = max(0.0, start_s + timeout_s - time.monotonic())
+                try:
+                    result = client.wait_fleet(stream, version, hosts=hosts, until=until, timeout_s=min(left_s, turn_s))
+                    break
+                except BarrierTimeoutError as error:
+                    if left_s <= turn_s:
+                        raise
+                    version = error.context.get("version", version)
+                    show(f"waiting: {error.detail.removeprefix('timed out: ')}")
     except BarrierTimeoutError as error:
         if as_json:
             console.print_json(error.context)

@@ -1,6 +1,7 @@
 """The fleet listing and the barrier on real daemons."""
 
 import asyncio
+import contextlib
 import json
 import re
 
@@ -11,8 +12,8 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
 
-from patchswarm import AsyncClient
-from patchswarm.daemon.cli import main
+from patchswarm import AsyncClient, __version__
+from patchswarm.daemon.cli import console, main
 from patchswarm.daemon.client import fleet as fleet_calls
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
 from patchswarm.daemon.client.fleet import Registration, ServedVersion, Turn
@@ -77,11 +78,19 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         assert [each.value for each in metrics["patchswarm_fleet_serving_version"]] == [2, 1]
 
         listing = (await command(head, "fleet")).stdout
-        assert ["east", "2", "2", "http://127.0.0.1:1"] in [line.split()[2:6] for line in listing.splitlines()]
+        rows = [line.split()[2:7] for line in listing.splitlines()]
+        assert ["east", __version__, "2", "2", "http://127.0.0.1:1"] in rows
         late = await command(head, "wait", "--version", "2", "--timeout", "0.3s", "--json")
         assert late.exit_code == Exit.TIMEOUT
         assert f"{b.driver.node.hex()[:10]}, west, committed 2, serving 1, stuck\\x1b[2J" in late.stderr
         assert json.loads(late.stdout.splitlines()[-1])["reached"] == 1
+        with pytest.MonkeyPatch.context() as terminal:
+            shown = []
+            terminal.setattr(console, "is_watched", lambda **_: True)
+            terminal.setattr(console, "steps", lambda **_: contextlib.nullcontext(shown.append))
+            terminal.setattr("patchswarm.daemon.cli.monitoring.fleet._SHOW_S", 0.05)
+            assert (await command(head, "wait", "--timeout", "0.5s")).exit_code == Exit.TIMEOUT
+        assert re.match(r"waiting: 1 of 2 hosts serve version 2 .*west, committed 2, serving 1", shown[0])
 
         await b.stop()
         assert re.search(r"serving.* 1 of 1 ", (await command(head, "wait")).stdout)
