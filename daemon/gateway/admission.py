@@ -19,6 +19,7 @@ from typing import Final
 import structlog
 
 from ..runtime.threads import within
+from ..telemetry.phases import USUALLY_BRIEF_S, phase
 from .constraint import Constraint
 from .core.events import Confirmed, Cut, Diagnosed, Draining, Event, Log, handle
 from .core.state import Fault, GatewayState
@@ -276,7 +277,8 @@ class AdmissionGate:
     async def take_down(self, why: str, timeout_s: float) -> None:
         """Block the gate for a restart, wait for the running requests, and then preempt the rest."""
         self.dispatch(Diagnosed(Fault.DOWN, why))
-        await within(timeout_s, self.until_empty())
+        with phase(_log.info, "waiting for running requests before a restart", quiet_s=USUALLY_BRIEF_S):
+            await within(timeout_s, self.until_empty())
         self.preempt(self.running, EngineUnavailableError(self.blocked))
         await within(PARTIAL_S, self.until_empty())
 
@@ -317,7 +319,9 @@ class AdmissionGate:
                 if self.state.needs_flush(stream) and (drain is not Drain.STREAM or stream in self.updates):
                     drain = Drain.ALL
                 update = self.updates[stream] = Update(stream, order, drain, drain_s, load_s=load_s)
-                await self._drain(update, cut)
+                doing = "waiting for running requests before an update"
+                with phase(_log.info, doing, quiet_s=USUALLY_BRIEF_S, stream=stream, version=order[1]):
+                    await self._drain(update, cut)
                 async with guard():
                     if not self.stopping and (drain is Drain.ALL or not self.state.needs_flush(stream)):
                         update.closed_s = time.monotonic()

@@ -37,6 +37,7 @@ from numba.core.registry import CPUDispatcher
 
 from ...protocol.codec.kernels.kernel_cache import KernelCache
 from ..runtime.compiler import Budget, Compiler, Variant
+from ..telemetry.phases import next_reminder_s
 
 _LINGER_S: Final = 10.0
 """How long an urgent child waits for the next call. Starting another takes a second."""
@@ -153,6 +154,10 @@ class KernelLoader:
                 if not self._urgent:  # no thread could be started
                     self._settle(variant)
                 self._changed.notify_all()
+                began_s, elapsed_s = time.monotonic(), 0
+                while not self._changed.wait_for(lambda: not self._is_wanted(variant), next_reminder_s(elapsed_s)):
+                    elapsed_s = round(time.monotonic() - began_s)
+                    _log.info("still waiting for a kernel to be compiled", kernel=variant.name, elapsed_s=elapsed_s)
             self._changed.wait_for(lambda: not self._is_wanted(variant))
             if self._stopped:
                 raise asyncio.CancelledError
@@ -252,8 +257,12 @@ class KernelLoader:
         with self._alone(), self._changed:
             for _ in range(0 if self._stopped else min(self._most_background, len(self._missing))):
                 self._add_worker(_Worker(idle=True), self._background, self._next_missing)
+            due_s = next_reminder_s(0)
             while self._background and not self._stopped:
                 self._share_quota()
+                if (elapsed_s := round(time.monotonic() - began_s)) >= due_s:
+                    due_s = elapsed_s + next_reminder_s(elapsed_s)
+                    _log.info("still compiling kernels in the background", left=len(self._missing), elapsed_s=elapsed_s)
             if not self._stopped:
                 _log.info(
                     "background compiling ended", left=len(self._missing), took_s=round(time.monotonic() - began_s)

@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from ..errors import BadInputError, UnreachableError
+from ..telemetry.phases import phase
 from . import download
 from .processes import Processes, child_environment, describe_exit
 
@@ -41,9 +42,9 @@ class Repository:
         Raises BadInputError if the repository or revision does not exist or is not accessible.
         """
         doing = "downloading the base" if is_needed else "not downloading the base, because this host has a version"
-        _log.info(doing, repository=self.name, revision=self.revision or "main")
         try:
-            return await self.fetch(processes, cached=not is_needed)
+            with phase(_log.info, doing, repository=self.name, revision=self.revision or "main"):
+                return await self.fetch(processes, cached=not is_needed)
         except UnreachableError as error:
             if is_needed:
                 _log.warning("the base was not downloaded; the whole model comes from peers", reason=str(error))

@@ -25,6 +25,7 @@ from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied
 from ..runtime.threads import finish, first
+from ..telemetry.phases import PhaseLog
 from . import keeper, model_folder
 from .engine_command import HOST, EngineCommand
 from .older_copy import OlderCopy
@@ -122,6 +123,7 @@ class EngineSupervisor:
         self._folder, self._port, self._report, self._bars = folder, port, report, bars
         self._serving_since_s: float | None = None
         self._told = ""
+        self._phases = PhaseLog(_log.info)
         self._has_come_up = False
         self._next_progress_s = 0.0
         self._starts = Starts(settings.max_starts)
@@ -166,6 +168,7 @@ class EngineSupervisor:
 
     async def _run_once(self) -> _End:
         async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._phases.end)
             holds = contextlib.AsyncExitStack()
             stack.push_async_callback(release, holds)  # after the engine has stopped reading
             lease = await self._choice.lease(holds)
@@ -228,6 +231,8 @@ class EngineSupervisor:
             async with asyncio.timeout(self._settings.start_timeout_s):
                 await self._wait_until_healthy()
                 self._updater.limits.measured(time.monotonic() - began_s)
+                kind = self._settings.command.kind
+                self._tell(f"checking the weights in {kind} against version {lease.version}, to prepare for updates")
                 await self._updater.engine_started(lease, files, holds, self._choice.least)
         except TimeoutError:
             return _End(
@@ -242,6 +247,7 @@ class EngineSupervisor:
                 return _End(why, code=keeper.CANNOT_RUN, refused=True, remedy="")
             partly_loaded = isinstance(error, PartlyLoadedError)
             return _End(error.args[0], refused=True, remedy=error.remedy, partly_loaded=partly_loaded)
+        self._phases.end()
         self._choice.came_up(lease, files)
         self._has_come_up = True
         await self._note_served()  # a newer version may take the engine down again at once
@@ -293,5 +299,7 @@ class EngineSupervisor:
         self._report(text)
         if is_progress:
             self._next_progress_s = now_s + _PROGRESS_S
-        if not (is_progress and self._bars):
-            _log.info(text)
+        if is_progress and self._bars:
+            self._phases.end()
+        else:
+            self._phases.begin(text)

@@ -65,6 +65,8 @@ async def lease_current(
                     if not awaited:
                         if current.on_demand:
                             tell(f"rebuilding the files of version {current.version}", False)
+                        elif not current.proven:
+                            tell(f"verifying the files of version {current.version}", False)
                         return await holds.enter_async_context(others.holding(client, current))
             except UnknownStreamError:
                 tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)

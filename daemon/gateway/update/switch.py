@@ -26,6 +26,7 @@ from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...errors import DaemonError
+from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import Admission, Drain
 from ..core.events import Lost, Stepped
 from ..core.state import Fault
@@ -110,7 +111,10 @@ class VersionSwitch:
                 held_s, doubts = time.monotonic(), follower.doubts.known()
                 path = self._group.path_of(lease) if lease else ""
                 load = Load(stream.name, path, identity(version), stream.applied, stream.adapter)
-                if (plan := await self._plan(follower, load, version.size_bytes)) is None:
+                about = {"stream": stream.name, "version": version.version}
+                with phase(_log.info, "preparing an update", quiet_s=USUALLY_BRIEF_S, **about):
+                    plan = await self._plan(follower, load, version.size_bytes)
+                if plan is None:
                     return None
                 if plan.method == "full" and await self._slots.has_new_doubt(follower, doubts):
                     raise PutOffError
@@ -209,8 +213,7 @@ class VersionSwitch:
     async def _may_keep_cache(self, load: Load, plan: LoadPlan) -> bool:
         """Return whether the cached prefixes can outlive this update, if no request prevents it."""
         if load.adapter and self._state.streams[load.stream].lost:
-            # Or each retry would make the other streams' requests prefill again. An older driver cannot keep them.
-            return hasattr(self._context.engine, "drop_embeddings")
+            return True  # otherwise each retry would make the other streams' requests prefill again
         if not self.prefixes.may_carry(load.before, load.applied):
             return False
         reloads = plan.method == "full" or plan.reload or plan.check
@@ -279,10 +282,11 @@ class VersionSwitch:
                 if lease is not None:
                     with contextlib.suppress(*DAEMON_DOWN):
                         lease.check()
-                if plan.method == "delta":
-                    await self._loader.apply_delta(load, plan)
-                else:
-                    await self._loader.reload(load, reset=full)
+                with _loading(plan, load):
+                    if plan.method == "delta":
+                        await self._loader.apply_delta(load, plan)
+                    else:
+                        await self._loader.reload(load, reset=full)
             except asyncio.CancelledError:
                 if lease is not None:
                     lease.abandon()  # the engine goes on reading
@@ -311,8 +315,20 @@ class VersionSwitch:
         try:
             async with holds:
                 if self._loader.calibrating:
-                    await self._loader.calibrate()
+                    doing = "checking the loaded weights while the engine serves, to prepare for deltas"
+                    with phase(_log.info, doing, stream=version.stream, version=version.version):
+                        await self._loader.calibrate()
             await self._loader.update_layout()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             why = f"version {version.version} could not be checked after its load: {error}"
             self._gate.dispatch(Lost(version.stream, why))
+
+
+def _loading(plan: LoadPlan, load: Load) -> contextlib.AbstractContextManager[None]:
+    """Log a load as a phase. A delta or an adapter is usually too brief for that."""
+    logged = partial(phase, _log.info, stream=load.stream, version=load.applied.version)
+    if plan.method == "full":
+        return logged("reloading all weights", reason=plan.reason)
+    if plan.check:
+        return logged("checking a delta against a full reload, so that later deltas can be trusted")
+    return logged("loading an adapter" if load.adapter else "applying a delta", quiet_s=USUALLY_BRIEF_S)

@@ -26,12 +26,12 @@ import structlog
 from ...client.errors import LocalError, UnknownVersionError
 from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
+from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
 from ..core.events import Aimed, Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import Engine, EngineError
-from ..drivers.limits import EngineLimits
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, identity, next_version
 from .checks.doubt_check import DoubtCheck
@@ -74,9 +74,7 @@ class Updater:
         verify_period_s: float = 0.0,
     ) -> None:
         self.gate, self.state, self.loader = gate, gate.state, loader or Loader(engine)
-        self.limits = (
-            getattr(engine, "limits", None) or EngineLimits()
-        )  # a driver that was written for a release has none
+        self.limits = engine.limits
         self.context = context = UpdateContext(engine, gate, group, self.loader, self.limits, watch_s)
         self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
@@ -339,8 +337,11 @@ class Updater:
         try:
             if follower.on_demand or is_starved:
                 self.gate.dispatch(FilesNeeded(version.stream, reason, waits=follower.on_demand))
+                doing = "waiting for a lease on the files" if version.path else "rebuilding the files for an update"
+                about = {"stream": version.stream, "version": version.version} | ({"reason": reason} if reason else {})
                 try:
-                    lease = await holds.enter_async_context(self.context.group.holding(version))
+                    with phase(_log.info, doing, quiet_s=USUALLY_BRIEF_S if version.path else 0.0, **about):
+                        lease = await holds.enter_async_context(self.context.group.holding(version))
                 finally:
                     self.gate.dispatch(FilesNeeded(version.stream, reason))
                 with contextlib.suppress(LocalError):  # no commit tells the verifier that rebuilt files are there

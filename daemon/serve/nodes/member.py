@@ -26,6 +26,7 @@ from ...gateway.access import Access
 from ...gateway.server import GatewayConfig, listening
 from ...gateway.update.links import Links
 from ...runtime.threads import finish, within
+from ...telemetry.phases import PhaseLog
 from .. import model_folder
 from ..engine import STOP_S
 from ..engine_command import EngineCommand
@@ -89,6 +90,7 @@ class MemberNode:
         self._problem = f"waiting for node 0 at {self._leader}"
         """Why this node is not in contact with the leader, or ""."""
         self._told = ""
+        self._phases = PhaseLog(_log.info)
         self._ordered, self._changed, self._idle = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     def gateway(self, given: GatewayConfig) -> GatewayConfig:
@@ -241,4 +243,6 @@ class MemberNode:
         if text != self._told:
             self._told = text
             self._report(text)
-            _log.info(text)
+            self._phases.begin(text)
+            if self._state.running and not self._problem:
+                self._phases.end()

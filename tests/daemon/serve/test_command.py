@@ -126,6 +126,8 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await serve.until(lambda: "waiting for the first version of stream qwen" in serve.log)
         await publish(head, root, 1)
         await serve.serving(1)
+        phases = ("starting sglang on version 1", "checking the weights in sglang against version 1", "moved")
+        assert sorted(phases, key=serve.log.index) == list(phases)
         assert events(serve, "started")[0]["variables"] == [
             "SGLANG_ADMIN_API_KEY",
             "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION",
