@@ -318,7 +318,7 @@ ALIASES: Final = {
     ),
     "daemon.local.health": _to("daemon.api.routes.health"),
     "daemon.local.listening": _to("daemon.api.server"),
-    "daemon.local.model": _to("daemon.client.schemas"),
+    "daemon.local.model": _to("daemon.client.schemas", "daemon.errors.problem"),
     "daemon.local.observing": _to(
         "daemon.api.routes.events", ObservingEndpoints="EventEndpoints", Observed="EventBackend"
     ),
@@ -518,7 +518,7 @@ ALIASES: Final = {
     "daemon.local.lease": _to("daemon.client.lease"),
     "daemon.local.probe": _to("daemon.client.probe"),
     "daemon.local.pull": _to("daemon.client.pull"),
-    "daemon.local.schemas": _to("daemon.client.schemas"),
+    "daemon.local.schemas": _to("daemon.client.schemas", "daemon.errors.problem"),
     "daemon.local.sharded": _to(),
     "daemon.local.sharded.assignment": _to("daemon.trainer.sharded.assignment", "daemon.compat.sharded"),
     "daemon.local.sharded.errors": _to("daemon.trainer.errors"),
@@ -698,6 +698,7 @@ ALIASES: Final = {
         "daemon.replica.read_gate",
         "daemon.compat.slots",
     ),
+    "daemon.route.main": _to("daemon.route.main", "daemon.compat.route"),
     "daemon.service.delta_cache": _to("daemon.service.delta_cache", "daemon.compat.slots"),
     "storage.slots.journal": _to("storage.slots.disk.journal", "daemon.compat.slots"),
     "storage.slots.repair": _to("storage.slots.repair", "storage.slots.table", RepairableSlots="SlotTable"),

@@ -33,12 +33,14 @@ class _Old(NamedTuple):
     A current member name with a dot lives in a part of the object. `fields` lists the released constructor arguments,
     in order, of a class that was split into parts. `extras` lends the class members that only old programs use. It is
     the path of a class in this package, followed by the names of those members: "daemon.compat.module.Class a b".
+    `adapters` pairs constructor arguments with the functions in `backends.py` that convert their released values.
     """
 
     members: str = ""
     arguments: str = ""
     fields: str = ""
     extras: str = ""
+    adapters: str = ""
 
 
 def _pairs(text: str) -> dict[str, str]:
@@ -57,7 +59,7 @@ def _holder(instance: object, path: str) -> tuple[object, str]:
 
 def _with_old_arguments(function: Callable[..., Any], arguments: dict[str, str]) -> Callable[..., Any]:
     """Return `function`, wrapped if any of its arguments has an old name. The signature shows the old names."""
-    code = getattr(function, "__code__", None)
+    code = getattr(getattr(function, "__unadapted__", function), "__code__", None)
     names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if code else ()
     old_names = {current: old for old, current in arguments.items() if current in names}
     if not old_names:
@@ -96,6 +98,24 @@ def _with_old_fields(init: Callable[..., None], fields: list[str], members: dict
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
     parameters = [inspect.Parameter(name, kind, default=...) for name in ("self", *fields)]
     vars(wrapper)["__signature__"] = inspect.Signature(parameters)
+    return wrapper
+
+
+def _with_adapters(init: Callable[..., None], adapters: dict[str, str]) -> Callable[..., None]:
+    """Return a constructor that passes some of its arguments through functions of `backends.py`."""
+    names = init.__code__.co_varnames[: init.__code__.co_argcount]
+
+    @functools.wraps(init)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        backends = import_module(f"{__package__}.backends")
+
+        def adapted(name: str, value: object) -> object:
+            return getattr(backends, adapters[name])(value) if name in adapters else value
+
+        keywords = {name: adapted(name, value) for name, value in kwargs.items()}
+        init(*map(adapted, names, args), *args[len(names) :], **keywords)
+
+    vars(wrapper)["__unadapted__"] = init
     return wrapper
 
 
@@ -217,6 +237,8 @@ def _add_old_names(module: ModuleType) -> None:
         if not isinstance(value, type):
             vars(module)[name] = _with_old_arguments(value, arguments)
             continue
+        if old.adapters:
+            setattr(value, "__init__", _with_adapters(vars(value)["__init__"], _pairs(old.adapters)))  # noqa: B010
         for key, method in list(vars(value).items()):
             if key == "__init__" and old.fields:
                 setattr(value, key, _with_old_fields(method, old.fields.split(), members))
@@ -264,6 +286,9 @@ def install() -> None:
 
 
 RENAMED: Final[dict[str, dict[str, _Old]]] = {
+    "daemon.api.routes.streams": {
+        "StreamEndpoints": _Old(adapters="service=service"),
+    },
     "daemon.replica.upkeep.maintenance": {
         "Maintenance": _Old(arguments="fleet=driver"),
     },
@@ -282,6 +307,12 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.gateway.drivers.vllm": {
         "VllmEngine": _Old(extras="daemon.compat.gateway.DriverMembers blocked_routes"),
     },
+    "daemon.gateway.proxy.proxy": {
+        "Proxy": _Old(adapters="engine=driver"),
+    },
+    "daemon.gateway.proxy.update_calls": {
+        "UpdateCalls": _Old(arguments="timeout_s=limits", adapters="limits=limits"),
+    },
     "daemon.gateway.update.follower": {
         "Follower": _Old(extras="daemon.compat.gateway.FollowerMembers withdrew"),
     },
@@ -289,6 +320,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         "Updater": _Old(
             members="look=monitor.look mistrust=monitor.mistrust verify=verifier.verify",
             extras="daemon.compat.gateway.UpdaterMembers engine_failure failure target moves machine",
+            adapters="engine=driver",
         ),
     },
     "daemon.mirror.parts": {
@@ -440,7 +472,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
     },
     "daemon.replica.upkeep.retention": {
-        "Retention": _Old(arguments="fleet=driver"),
+        "Retention": _Old(arguments="fleet=driver", extras="daemon.compat.storage_upkeep.RetentionMembers protecting"),
     },
     "daemon.replica.upkeep.scrubber": {
         "Scrubber": _Old(arguments="mend=repair"),
@@ -624,6 +656,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             "load_index=load_patch_index greet=advertise_to say=send_haves void=drop_abandoned "
             "whole_with=complete_with exits=egress_nodes takes_part=is_assigned_to recount=sync_with_store",
             arguments="links=peers telling=fanout origin=sender link=peer series=patch",
+            extras="daemon.compat.swarm.InventoryMembers attempts_of",
         ),
     },
     "protocol.swarm.message_limit": {

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
+from ...protocol.wire.manifest import Transition
 from ...storage.errors import SlotGoneError, SlotsBusyError, VerifyStoppedError
 from ...storage.retention_policy import Kept
 from ...storage.scrub import ChunkScrub
@@ -71,3 +74,20 @@ def space_needed(kept: Iterable[Kept], pinned: Collection[bytes], size_bytes: in
             gone.append(each)
             freed += each.size_bytes
     return gone
+
+
+class RetentionMembers:
+    """Lent to `Retention`."""
+
+    @contextmanager
+    def protecting(self: Any, patches: Iterable[Transition]) -> Iterator[None]:
+        """Keep these patches while the context lasts."""
+        if "_protected" not in vars(self):
+            in_use, self._protected = self._in_use, Counter()
+            self._in_use = lambda replica: in_use(replica) | self._protected.keys()
+        attempts = Counter(patch.attempt for patch in patches)
+        self._protected += attempts
+        try:
+            yield
+        finally:
+            self._protected -= attempts

@@ -151,7 +151,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             turn=mover.turn(),
             layout=mover.loader.layout,
             check=mover.loader.shared_check.result,
-            replicas=getattr(mover.context.engine, "ranks", 1),  # a driver that was written for a release may lack it
+            replicas=mover.context.engine.ranks,
         )
 
     @classmethod

@@ -157,10 +157,6 @@ class ChunkInventory:
         """Return each (patch, ordinal) that a chunk belongs to."""
         return self._chunk_map.get(name)
 
-    def attempts_of(self, name: bytes) -> list[bytes]:
-        """Return the publish IDs of the patches that contain a chunk. Patches can share metadata chunks."""
-        return [patch.attempt for patch, _ in self._chunk_map.get(name)]
-
     def streams_of(self, name: bytes) -> set[str]:
         """Return the streams that a chunk belongs to."""
         return {patch.stream for patch, _ in self._chunk_map.get(name)}

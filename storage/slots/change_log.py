@@ -27,7 +27,7 @@ from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Transition
 from ..errors import LoadInFullError
 from ..memory_map import map_array, shows_zeros
-from .table import Slot
+from .inventory import Slot
 
 MAX_STEPS: Final = 8
 _MAX_KEPT_STEPS: Final = 512

@@ -28,8 +28,7 @@ from .checks import Auditor, Verifier
 from .disk.directories import Directories
 from .disk.page_cache import drop_pages
 from .doubts import ANYWHERE, Damage, DoubtLog, Exposure
-from .inventory import HighWaterMark, SlotInventory, shown
-from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import
+from .inventory import HighWaterMark, Slot, SlotInventory, shown
 from .leases import LeaseBook
 from .leasing import Leases
 from .repair import Repairer

@@ -36,7 +36,7 @@ from .disk.relayout import RelayoutPlan, plan, reshape
 from .disk.state import JOURNAL_NAME
 from .disk.undo import UndoLog
 from .doubts import IN_WEIGHTS, Damage
-from .table import Slot
+from .inventory import Slot
 from .write_watch import WriteWatch
 
 _PREFAULT_BYTES: Final = 256 << 10

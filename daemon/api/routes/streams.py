@@ -15,7 +15,6 @@ from ...client.errors import (
     LeaseGoneError,
     UnavailableError,
     UnknownLeaseError,
-    UnknownRouteError,
     UnknownStreamError,
     UnknownVersionError,
     VersionNotReadyError,
@@ -157,10 +156,15 @@ class StreamEndpoints:
         if found is not None:
             return found
         status = self._service.status(call.stream)
-        here = f"version {status.current.version}" if status.current else "no version"
+        current = status.current
+        here = f"version {current.version}" if current else "no version"
         wanted = f", not yet {query.min}" if query.min else " yet"
-        if status.publisher and status.current and status.current.version >= query.min and query.epoch is None:
-            wanted = ", but the next version is overwriting it"
+        if current is not None:
+            epoch = current.epoch if query.epoch is None else query.epoch
+            if (current.epoch, current.version) >= (epoch, query.min):
+                wanted = ", but the next version is overwriting it" if status.publisher else ", which has just arrived"
+            elif epoch != current.epoch:
+                here, wanted = f"{here} of epoch {current.epoch}", f", not yet version {query.min} of epoch {epoch}"
         raise VersionNotReadyError(
             f"stream {call.stream!r} has {here} here after {query.wait:g} s{wanted}",
             remedy="ask with a longer wait",
@@ -182,8 +186,6 @@ class StreamEndpoints:
 
     async def attach(self, call: Call[Nothing, RenewRequest]) -> web.StreamResponse:
         """POST …/leases/{lease}/attach. The handler is cancelled when the client disconnects."""
-        if not hasattr(self._service, "attached"):  # a service that was written for 0.1.0
-            raise UnknownRouteError("this daemon cannot attach leases")
         response = web.StreamResponse()
         async with self._service.attached(call.stream, call.lease, call.body.ttl_s):
             await response.prepare(call.request)

@@ -139,6 +139,7 @@ class Engine(Protocol):
 
     name: str
     routes: Routes
+    limits: EngineLimits
     loads: bool
     """Whether the engine can load new weights."""
     pauses: bool

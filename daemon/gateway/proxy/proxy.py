@@ -287,7 +287,7 @@ class Proxy:
         assert exchange.admission is not None
         headers, engine = exchange.request.headers, self._engine
         session, is_foreign = session_of(headers), bool(foreign_prefix(body))
-        ranks = getattr(engine, "ranks", 1)  # a driver that was written for a release has none
+        ranks = engine.ranks
         if ranks > 1 and not is_foreign:  # whoever pairs two engines also chooses their ranks
             chosen = engine.chosen_rank(body, headers)
             if session if chosen is None else chosen in range(ranks):

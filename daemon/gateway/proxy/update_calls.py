@@ -68,7 +68,7 @@ class UpdateCalls:
         self,
         gate: AdmissionGate,
         followers: Mapping[str, Follower],
-        timeout_s: float | EngineLimits,
+        limits: EngineLimits,
         control: GenerationControl | None = None,
         delay: Callable[[], str] = lambda: "",
     ) -> None:
@@ -76,7 +76,7 @@ class UpdateCalls:
         self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
-        self._limits = timeout_s if isinstance(timeout_s, EngineLimits) else EngineLimits(timeout_s)
+        self._limits = limits
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
 
     def add_routes(self, router: web.UrlDispatcher) -> None:

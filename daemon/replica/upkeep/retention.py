@@ -10,10 +10,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager
 from typing import Final
 
 import structlog
@@ -196,17 +194,6 @@ class Retention:
         self._described: dict[str, set[bytes]] = {}  # by stream, the patches of which only the metadata was kept
         self._unclaimed = set(store.names())  # found at startup and not yet checked by `sweep`
         self._began_s = time.monotonic()
-        self._protected: Counter[bytes] = Counter()
-
-    @contextmanager
-    def protecting(self, patches: Iterable[Transition]) -> Iterator[None]:
-        """Keep these patches while the context lasts. Only programs written for earlier releases call this."""
-        attempts = Counter(patch.attempt for patch in patches)
-        self._protected += attempts
-        try:
-            yield
-        finally:
-            self._protected -= attempts
 
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
@@ -224,6 +211,12 @@ class Retention:
         await self._delete(replica, RetentionLimits(count=1, size_bytes=0))
         await asyncio.to_thread(self._store.free_spares)
 
+    def _in_use(self, replica: Replica) -> set[bytes]:
+        """Return the publish IDs of the patches that a download, a build, a read or a pending step needs."""
+        used = self._driver.view.planned(replica.stream) | replica.schedule.needed()
+        used |= replica.reader.patches.kept.keys()
+        return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
+
     async def _delete(self, replica: Replica, limits: RetentionLimits) -> None:
         gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
         stream, is_full = replica.stream, limits is not self._limits
@@ -236,9 +229,7 @@ class Retention:
         here = [each for each in known if view.has_chunks(each)]
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
-        pinned = view.planned(stream) | replica.schedule.needed() | self._protected.keys()
-        pinned |= replica.reader.patches.kept.keys()
-        pinned |= {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
+        pinned = self._in_use(replica)
         of_readers: set[tuple[int, int]] = set()
         if not is_full:
             of_readers, steps = replica.rebuilds.catch_up.needed(here, replica.rebuilds.being_read())

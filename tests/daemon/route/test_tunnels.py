@@ -23,12 +23,13 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
+from patchswarm.daemon.compat.route import keep_synced
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route import outages
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
-from patchswarm.daemon.route.main import _serve_api, _Syncer, keep_synced
+from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.protocol.wire.messages import ObjectKind
 

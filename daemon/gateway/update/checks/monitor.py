@@ -13,7 +13,7 @@ from typing import Final
 from ....runtime.threads import within
 from ...core.events import Cached, Described, Lost, Mistrusted, Polled, Reported, Ticked
 from ...core.state import Fault
-from ...drivers.base import Condition, EngineError, EngineGoneError, EngineRefusedError, PluginEngine, Running
+from ...drivers.base import EngineError, EngineGoneError, EngineRefusedError, PluginEngine, Running
 from ..context import UpdateContext
 from ..pause import PauseControl
 from .slot_health import SlotHealth
@@ -100,8 +100,7 @@ class EngineMonitor:
         try:
             running = await self._engine.running()
             self._gate.dispatch(Reported(running))
-            ask = getattr(self._engine, "condition", None)  # a driver that was written for 0.1.0 has none
-            self._gate.dispatch(Described(self._engine.name, (ask and await ask()) or Condition()))
+            self._gate.dispatch(Described(self._engine.name, await self._engine.condition()))
             with contextlib.suppress(EngineError):  # the state has recorded it, and the next poll tries again
                 await self._pauses.settle()
             if adopt and self.may_adopt and Fault.SUSPENDED not in self._state.faults:

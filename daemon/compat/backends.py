@@ -1,0 +1,58 @@
+"""Adapt the engine drivers, API services and time limits that programs written against a release pass to us."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from types import FunctionType, MethodType
+from typing import Any, NoReturn
+
+from ..client.errors import UnknownRouteError
+
+
+class _Completed:
+    """Forwards reads and writes to an object, and supplies the members that it lacks from `defaults`."""
+
+    def __init__(self, target: object, defaults: dict[str, Any]) -> None:
+        vars(self).update(_target=target, _defaults=defaults)
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._defaults or hasattr(self._target, name):
+            return getattr(self._target, name)
+        default = self._defaults[name]
+        return MethodType(default, self) if isinstance(default, FunctionType) else default
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._target, name, value)
+
+
+def _completed(target: object, defaults: dict[str, Any]) -> object:
+    return target if all(hasattr(target, name) for name in defaults) else _Completed(target, defaults)
+
+
+def driver(engine: object) -> object:
+    """Return an engine driver with time limits, and with the defaults of `Engine` for the members that it lacks."""
+    # A daemon has a service but no driver, and should not load the gateway.
+    from ..gateway.drivers.base import Engine, EngineRefusedError
+    from ..gateway.drivers.limits import EngineLimits
+
+    async def drop_embeddings(_self: object) -> NoReturn:  # the gateway then clears all of the engine's caches
+        raise EngineRefusedError("the driver cannot empty only the cache of embeddings", HTTPStatus.NOT_IMPLEMENTED)
+
+    defaults = {name: member for name, member in vars(Engine).items() if not name.startswith("_")}
+    return _completed(engine, defaults | {"limits": EngineLimits(), "drop_embeddings": drop_embeddings})
+
+
+def limits(given: object) -> object:
+    """Return `EngineLimits` for the number of seconds that a load may take."""
+    from ..gateway.drivers.limits import EngineLimits
+
+    return EngineLimits(given) if isinstance(given, int | float) else given
+
+
+def service(backend: object) -> object:
+    """Return an API service that refuses to attach leases if it cannot. The client then only renews them."""
+
+    def attached(_self: object, *_arguments: object) -> NoReturn:
+        raise UnknownRouteError("this daemon cannot attach leases")
+
+    return _completed(backend, {"attached": attached})
