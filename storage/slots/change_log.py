@@ -1,6 +1,6 @@
 """Keep the positions and values of recent steps, so that a patch is decoded only once.
 
-The standby slot replays them, and engine deltas are cut from them. They are a cache in unlinked files: when a log
+The standby slot replays them, and engine deltas are made from them. They are a cache in unlinked files: when a log
 is too large, the disk is full or the daemon restarts, its users fall back to decoding or to a full load.
 """
 
@@ -48,7 +48,7 @@ class _Entry(NamedTuple):
     segments: NDArray[np.int64]
     changed: int
     arrays: int
-    """How many of the new values, the positions and the old values follow each other from `offset` on."""
+    """How many arrays are stored from `offset` on, in this order: new values, positions, old values."""
     offset: int
     checksum: int
 
@@ -63,7 +63,7 @@ class ChangeLog:
         self.layout = layout
         self.size_bytes = 0
         self.target: Transition | None = None
-        """The patch, if whoever applied it has said so."""
+        """The patch that this log records. None until `ChangeRecorder.end_patch` sets it."""
         self._limit_bytes = min(limit_bytes, shutil.disk_usage(folder).free // _FREE_SPACE_SHARE)
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115 - closed by `close`
         weakref.finalize(self, self._file.close)
@@ -114,7 +114,7 @@ class ChangeLog:
         return np.column_stack((rows, numbers, before - before[(np.cumsum(counts) - counts)[numbers]]))
 
     def dense_regions(self) -> set[int]:
-        """Return the regions in which it lists whole ranges, whether or not each element has changed."""
+        """Return the regions for which the log stores whole ranges, whether or not each element has changed."""
         return {region for entry in self._entries if entry.arrays == 1 for region in entry.segments[:, 0].tolist()}
 
     def batch(self, number: int) -> Batch:
@@ -153,7 +153,7 @@ class ChangeRecorder:
 
     @property
     def is_recording(self) -> bool:
-        """Whether it has a folder and has not given up."""
+        """Whether changes are being logged. This is False without a folder, and after `discard`."""
         return self._folder is not None
 
     def begin_patch(self, layout: Layout) -> None:
@@ -236,7 +236,7 @@ class ChangeHistory:
     def __init__(self) -> None:
         self._steps: tuple[Changes, ...] = ()
         self.behind_until_s = 0.0
-        """Until this monotonic time, a reader catches up in stages, and MAX_STEPS does not apply."""
+        """Until this monotonic time, more than MAX_STEPS commits are kept for a reader that catches up in stages."""
 
     def add(self, step: Changes) -> None:
         """Keep a commit's changes, and forget the oldest ones beyond MAX_STEPS or the space budget."""

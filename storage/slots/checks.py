@@ -27,7 +27,7 @@ from .inventory import Slot, SlotInventory, shown
 
 
 class Auditor:
-    """Notices slots that another process has changed or removed. Reads no file contents."""
+    """Detects slots that another process has changed or removed. Reads no file contents."""
 
     def __init__(self, inventory: SlotInventory, exposure: Exposure, files: Files) -> None:
         self._inventory = inventory
@@ -43,7 +43,7 @@ class Auditor:
     def audit(self) -> None:
         """Stop serving slots that another process has changed, until they are verified again."""
         for each in list(self._directories.all):
-            # Without the lock first: it takes one system call for each file.
+            # Compare without the lock first, because a fingerprint takes one system call for each file.
             if each.is_whole and self._directories.tree(each).fingerprint() != each.state.fingerprint:
                 with self._lock:
                     if each in self._directories.all:
@@ -58,7 +58,7 @@ class Auditor:
             self.on_modified(f"{found.path} was modified by another process")
 
     def check_after_read(self, found: Directory) -> None:
-        """Note whether another process changed a directory while it was read. Later changes do not reach the reader."""
+        """Audit a directory when a read ends. Only a change up to this point can have reached the reader."""
         if found in self._directories.all:
             self.check(found)
             if found.suspect:
@@ -83,7 +83,7 @@ class Auditor:
             self.on_modified(f"removed {len(removed)} unpublished entries from {found.path}, such as {removed[0]!r}")
 
     def suspect(self, slot: Slot, reason: str, damage: Damage = ANYWHERE) -> None:
-        """Have a slot verified and repaired that gave unexpected bytes."""
+        """Mark a slot that returned unexpected bytes as suspect, so that it is verified and repaired."""
         with self._lock, suppress(SlotGoneError):
             if (found := self._inventory.get(slot)).is_whole:
                 found.suspect, found.misread = True, self._exposure.has_spread(found)
@@ -94,7 +94,7 @@ class Auditor:
     def forget_vanished(self) -> list[Slot]:
         """Forget slots whose directories are gone, e.g. because a tmpfs was mounted again. Returns them.
 
-        Afterwards there is a place for new ones.
+        This also creates the stream's folder again if it is missing.
         """
         with self._lock:
             if self.is_destroyed:  # an audit's thread can outlive its task
@@ -121,7 +121,7 @@ class Auditor:
                 self.inspect(each)
 
     def promote_twin(self) -> None:
-        """Commit a standby copy that has outlived its original, and so is newer than every committed version.
+        """Commit a standby slot that is newer than every committed one, because the slot that it copied is gone.
 
         `rm -r *` in the stream's folder leaves such a copy behind, because its name is hidden.
         """
@@ -143,8 +143,8 @@ class Verifier:
         self._auditor = auditor
         self._files = files
         self._threads = threads
-        self._glances = 0  # runs of blocks that verifications are reading now
-        self._choosing = 0  # callers that are about to take a slot: no verification begins another run
+        self._glances = 0  # the number of runs of blocks that verifications are reading now
+        self._choosing = 0  # the number of callers in `undisturbed`; verifications pause until it is 0
         self._calm = threading.Condition(self._lock)
 
     def verify_slot(
@@ -158,9 +158,9 @@ class Verifier:
     ) -> list[int]:
         """Return the numbers of the blocks of a slot that differ from a digest table.
 
-        The slot is held for some blocks at a time only, so that a step does not wait for a scrub of its spare; one
-        that was taken meanwhile is a SlotGoneError, one that has lost a file or a part of it a SlotDamagedError.
-        `pace(size_bytes)` is called after each run of blocks and may wait; when it answers False, this ends with
+        The slot is held for only one run of blocks at a time, so that an update never waits for a whole scrub. Raises
+        SlotGoneError if an update takes the slot meanwhile, and SlotDamagedError if a file is missing or truncated.
+        `pace(size_bytes)` is called after each run of blocks and may wait. If it returns False, this raises
         VerifyStoppedError. `early(numbers)` gets the first wrong blocks at once, unless the last run finds them.
         """
         threads = threads or self._threads
@@ -188,7 +188,7 @@ class Verifier:
 
     @contextmanager
     def _glance(self, slot: Slot) -> Iterator[MappedFiles]:
-        """Hold a slot for one run of blocks, which whoever takes a slot to write waits for."""
+        """Keep a slot unchanged while one run of blocks is hashed. `undisturbed` waits until this context ends."""
         with self._lock:
             self._calm.wait_for(lambda: not self._choosing)
             self._glances += 1
@@ -213,7 +213,7 @@ class Verifier:
                 self._calm.notify_all()
 
     def mark_proven(self, slot: Slot) -> Slot:
-        """Record that a slot's whole digest table was checked; it may be served again if it could not be."""
+        """Record that every block of a slot matches its digest. A suspect or withdrawn slot is then served again."""
         with self._lock:
             found = self._inventory.get(slot)
             if found in self._directories.vanished():

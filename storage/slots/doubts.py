@@ -5,8 +5,8 @@ finding is kept as a *doubt* over a range of versions. Weights of those versions
 loaded after the finding, and neither can anything that a delta makes of them. The range reaches to the newest version
 that the host has handed out, so weights of a later version never descend from the wrong bytes.
 
-Invariant: a restart loses no finding. One that is not explained yet is kept in the catalog too. While the catalog
-cannot be written, the stream's folder has the sticky bit, which needs no space, and a start then doubts everything.
+Invariant: a restart loses no finding. The catalog also keeps findings that still await verification. While it cannot be
+written, the stream's folder gets the sticky bit, which needs no space. A start that sees the bit doubts every version.
 
 Locking: `DoubtLog` has a lock of its own, which is taken after the stream's slot lock and before the catalog's.
 """
@@ -39,18 +39,18 @@ MAX_NAMED: Final = 64
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """The tensors that may be wrong, and the paths of such files without tensors. None stands for any."""
+    """The names of the tensors, and of the files without tensors, that may be wrong. None means that any may be."""
 
     tensors: tuple[str, ...] | None = None
     files: tuple[str, ...] | None = None
 
     @staticmethod
     def of(tensors: Iterable[str], files: Iterable[str]) -> Damage:
-        """Name these, unless they are too many."""
+        """Return the damage to these tensors and files. A list of more than MAX_NAMED names becomes None."""
         return Damage(_union(tensors), _union(files))
 
     def joined(self, other: Damage | None) -> Damage:
-        """Return what is wrong according to either."""
+        """Return the union of this damage and `other`."""
         other = other or self
         return Damage(_union(self.tensors, other.tensors), _union(self.files, other.files))
 
@@ -87,12 +87,12 @@ class DoubtLog:
         self._lock = threading.Lock()
         self.is_saved = True
         self.all = msgspec.json.decode(catalog.get(self._key) or b"[]", type=tuple[Doubt, ...])
-        """Replaced by another tuple at each new doubt."""
+        """Each new doubt replaces the whole tuple, so reading it needs no lock."""
         self.on_added: Callable[[Doubt], object] = lambda _doubt: None
         """Called from any thread."""
 
     def add(self, first: Order, last: Order, reason: str, damage: Damage = ANYWHERE) -> None:
-        """Record a finding. It holds in memory if the catalog cannot be written."""
+        """Record a doubt. It still applies in memory if the catalog cannot be written."""
         name, now = secrets.token_hex(8), time.time()
         added = Doubt(damage.tensors, damage.files, id=name, first=first, last=last, at=now, reason=reason)
         with self._lock:
@@ -106,7 +106,7 @@ class DoubtLog:
         self.on_added(doubts[-1])
 
     def save(self) -> None:
-        """Write the doubts to the catalog if it lacks any, and if it can be written."""
+        """Write unsaved doubts to the catalog. After an error they remain unsaved until the next call."""
         with self._lock, suppress(StorageError):
             if not self.is_saved:
                 self._catalog.put(self._key, msgspec.json.encode(self.all))
@@ -117,12 +117,12 @@ class DoubtLog:
         return next((each for each in self.all if each.covers(order) and each.id not in after), None)
 
     def about_patch(self, order: Order) -> Doubt | None:
-        """Return a doubt about the patch to a version. Those that a damaged slot casts have no first version."""
+        """Return a doubt about the patch to a version. Doubts from a damaged slot start at (0, 0), and are skipped."""
         return next((each for each in self.all if each.covers(order) and each.first != (0, 0)), None)
 
 
 class _Findings(msgspec.Struct, frozen=True):
-    """The findings that have cast no doubt yet."""
+    """Signs of wrong bytes that are not confirmed yet, and so have not become doubts."""
 
     mismatch: Damage | None = None
     suspects: tuple[tuple[bytes, bool, Damage], ...] = ()
@@ -130,7 +130,7 @@ class _Findings(msgspec.Struct, frozen=True):
 
 
 class Exposure:
-    """Tracks what readers may have received, and so decides which findings cast a doubt and how far it reaches.
+    """Tracks what readers may have received, to decide which findings become doubts and which versions those cover.
 
     The event loop calls `handing_out` and `doubt_deltas` without a lock. The rest needs the stream's slot lock.
     `highest()` returns the highest version that was ever committed here.
@@ -158,7 +158,10 @@ class Exposure:
         self.suspected: dict[Directory, Damage] = {}
         """What was found in slots that await their verification."""
         self.mismatch: Damage | None = None
-        """What a build has found wrong in an exposed spare, whose rollback repairs it. The patch may be the cause."""
+        """Wrong bytes that a build has found in a spare slot that readers have used.
+
+        It is kept here because the rollback erases the evidence. It is no doubt yet, because the patch may be at fault.
+        """
 
     def restore(self) -> None:
         """Take over the findings of an earlier process, after the directories were opened."""
@@ -174,13 +177,16 @@ class Exposure:
                 each.suspect, each.misread, self.suspected[each] = True, each.misread or misread, damage
 
     def doubt_lost(self) -> None:
-        """Cast the doubt for what a restart has lost. `restore` is too early to know how far deltas have led."""
+        """Doubt every version if a restart has lost a finding.
+
+        `restore` cannot do this, because it runs before the highest version of the deltas is known.
+        """
         if self._has_lost:
             self._has_lost = False
             self._doubts.add((0, 0), max(self._highest(), self._ahead), "wrong bytes were found before a restart")
 
     def save(self) -> None:
-        """Make the doubts and the other findings outlast the process. This writes only if they have changed."""
+        """Save the doubts and the unconfirmed findings to the catalog, if they have changed."""
         waiting = [each for each in self._directories.all if each.suspect and (each.misread or each in self.suspected)]
         self.suspected = {each: self.suspected.get(each, ANYWHERE) for each in waiting}
         suspects = tuple((each.state.manifest, each.misread, damage) for each, damage in self.suspected.items())
@@ -200,7 +206,7 @@ class Exposure:
                 self._is_flagged = is_due
 
     def handing_out(self, order: Order) -> None:
-        """Note that readers may get a delta to a version, so that later doubts reach that far."""
+        """Note that readers may get a delta to a version, so that later doubts cover that version too."""
         self._ahead = max(self._ahead, order)
 
     def doubt_deltas(self, orders: Collection[Order], reason: str, damage: Damage = ANYWHERE) -> None:
@@ -212,7 +218,7 @@ class Exposure:
     def has_spread(self, found: Directory) -> bool:
         """Whether wrong bytes in a directory may have reached a reader.
 
-        A version that was never hashed may be wrong through its patches, and then so were their deltas.
+        In a version that was never hashed, they may come from a bad patch. Deltas made from that patch are wrong too.
         """
         unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
         return found.exposed or (unhashed and self._ahead > (0, 0))

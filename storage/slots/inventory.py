@@ -1,10 +1,10 @@
-"""Record which slots a stream has, who holds them, and the highest version that was ever committed.
+"""Track a stream's slots, the reads, pins and leases on them, and the highest version that was ever committed.
 
 Invariants: a slot that is being read or is leased is never free, so it is not reused or collected. The same holds for a
 pinned slot, unless it is withdrawn or deleted. No version below the high-water mark is served as the newest one.
 
-Locking: `SlotInventory.lock` guards all state here, the directories and the lease book. `highest`, `restate`, `reading`,
-`end_read`, `pin`, `unpin`, `drop` and `delete_through` take it, in any thread. The other methods need it held.
+Locking: `SlotInventory.lock` guards all state here, the directories and the lease book. Any thread may call `highest`,
+`restate`, `reading`, `end_read`, `pin`, `unpin`, `drop` and `delete_through`, which take it. The others need it held.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Slot:
     proven: bool
     """Every byte was checked against what the publisher signed."""
     twin: bool
-    """The standby copy, which is never served."""
+    """Whether this is the standby slot: a hidden copy that takes the next patch and is never served."""
     withdrawn: bool
     """Holds a wrong block: not served until repaired."""
     suspect: bool
@@ -50,12 +50,12 @@ class Slot:
 
     @property
     def order(self) -> tuple[int, int]:
-        """(epoch, version): the order of versions."""
+        """The (epoch, version) pair by which versions are sorted."""
         return self.epoch, self.version
 
     @property
     def served_path(self) -> Path:
-        """Where readers find this version. Nothing is there while an update in place mixes it with the next one."""
+        """The path at which readers open this version. It does not exist during an in-place update."""
         return self.path.with_name(f"v{self.version}")
 
 
@@ -93,7 +93,7 @@ class HighWaterMark:
 
     @property
     def saved(self) -> Mark | None:
-        """The mark as the catalog has it."""
+        """The mark that is saved in the catalog."""
         return self._mark
 
     def load(self) -> bool:
@@ -102,7 +102,7 @@ class HighWaterMark:
         return self._mark is not None
 
     def highest(self) -> Order:
-        """Return the highest version that a build has checked here, which is no pending one. Takes the lock."""
+        """Return the highest version that was built into a slot here, ignoring pending versions. Takes the lock."""
         if not self._directories.on_demand:
             return self.committed()
         with self._lock:
@@ -135,7 +135,7 @@ class HighWaterMark:
         self._catalog.raise_mark(self._stream, *mark)
 
     def note(self, mark: Mark) -> None:
-        """Put a saved mark into effect. Takes the lock."""
+        """Raise the in-memory mark to one that `save` has written. Takes the lock."""
         with self._lock:
             self._mark = max(self._mark or mark, mark)
 
@@ -162,7 +162,7 @@ class HighWaterMark:
 
 
 class SlotInventory:
-    """One stream's slots and the holds on them. Slots beyond `count` are removed as soon as they are free."""
+    """One stream's slots and their reads, pins and leases. Slots beyond `count` are removed once they are free."""
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ class SlotInventory:
         self._exposure = exposure
         self._count = count
         self._reads: Tally[Directory] = Tally()
-        self._pins: Tally[Directory] = Tally()  # unlike a read in progress, a pin yields to a repair
+        self._pins: Tally[Directory] = Tally()  # unlike a read in progress, a pin does not block a repair
         self._deleted_epoch = -1
 
     def get(self, slot: Slot) -> Directory:
@@ -191,26 +191,29 @@ class SlotInventory:
         raise SlotGoneError(f"version {slot.version} of {slot.stream} is not in {slot.path} any more")
 
     def restate(self, slot: Slot, **changes: object) -> Slot:
-        """Change fields of a slot's state file, and return the slot as it is then. Raises SlotGoneError."""
+        """Change fields of a slot's state file, and return the updated slot. Raises SlotGoneError."""
         with self.lock:
             found = self.get(slot)
-            with suppress(NoSpaceError):  # the new state holds in memory
+            with suppress(NoSpaceError):  # the new state still applies in memory
                 self.directories.restate(found, msgspec.structs.replace(found.state, **changes))
             return shown(found)
 
     def is_servable(self, found: Directory, *, by_number: bool = False) -> bool:
-        """Whether a directory may be given to readers. One that pending steps have left behind only `by_number`."""
+        """Whether a directory may be given to readers.
+
+        A slot that is rebuilt on demand may lag behind the mark. Only a request for its version (`by_number`) gets it.
+        """
         if not (found.is_ready and found.is_whole) or self._is_deleted(found):
             return False
         if by_number and self.directories.on_demand:
             return True
         return found is not self.directories.newest() or not self._mark.is_above(found.order)
 
-    # holds
+    # reads, pins and leases
 
     @contextmanager
     def reading(self, slot: Slot) -> Iterator[MappedFiles]:
-        """Hold a slot for a check of its bytes, which reach no reader. Raises SlotGoneError."""
+        """Keep a slot unchanged for an internal check, which does not count as exposure. Raises SlotGoneError."""
         with self.lock:
             found = self.get(slot)
             self.begin_read(found)
@@ -225,7 +228,7 @@ class SlotInventory:
         found.cached = True
 
     def end_read(self, found: Directory) -> None:
-        """End one read, and remove what it kept. Takes the lock, and must not be called with it held."""
+        """End one read, and remove slots that are now surplus. Takes the lock, and must not be called with it held."""
         with self.lock:
             if found in self._reads:
                 self._reads[found] -= 1
@@ -233,7 +236,7 @@ class SlotInventory:
         self.directories.empty_trash()
 
     def pin(self, slot: Slot) -> None:
-        """Keep a slot until `unpin`, e.g. the head's frozen one. Pins count, and end with the process.
+        """Keep a slot until `unpin`, for example while a snapshot is encoded from it. Pins nest, and are not saved.
 
         Raises SlotGoneError.
         """
@@ -241,7 +244,7 @@ class SlotInventory:
             self._pins[self.get(slot)] += 1
 
     def unpin(self, slot: Slot) -> None:
-        """Take one pin off; no error when the slot is gone."""
+        """Undo one `pin`. Does nothing if the slot no longer exists."""
         with self.lock, suppress(SlotGoneError):
             self._pins -= Tally([self.get(slot)])
             self.collect()
@@ -268,7 +271,7 @@ class SlotInventory:
     # removal
 
     def drop(self, slot: Slot) -> None:
-        """Remove a slot for good, whatever it is. Raises SlotsBusyError when it is being read."""
+        """Delete a slot, even if it is the current one. Raises SlotsBusyError when it is being read."""
         with self.lock:
             found = self.get(slot)
             if self.is_held(found):
@@ -303,7 +306,7 @@ class SlotInventory:
             self.remove(min(free, key=lambda each: (each.is_whole, each.order, each.is_ready)))
 
     def remove(self, found: Directory) -> None:
-        """Move a directory to the trash and void its leases, whoever holds it."""
+        """Move a directory to the trash and void its leases, even if it is in use."""
         if found.misread and found not in self.directories.vanished():
             reason = f"{found.path} may have had wrong bytes, and was dropped before it was verified"
             self._exposure.doubt_all(found, reason, self._exposure.suspected.get(found, ANYWHERE))

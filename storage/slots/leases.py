@@ -1,4 +1,4 @@
-"""Track leases, the time-limited holds that readers have on versions. They survive a restart of the daemon.
+"""Store leases, which keep a version's files unchanged for a reader until they expire. They survive a daemon restart.
 
 An expired or voided lease *taints* its slot: the reader may still have the files mapped, so those inodes are never
 written again.
@@ -24,7 +24,7 @@ _RETURN_S: Final = 3.0
 
 
 class LeaseState(IntEnum):
-    """Values are disk format."""
+    """The state of a lease. The numbers are stored in the catalog."""
 
     HELD = 0
     EXPIRED = 1
@@ -43,7 +43,7 @@ class Held:
     state: LeaseState
     durable: bool
     on_slot: bool
-    """Whether the slot it was given on still exists."""
+    """Whether the leased slot still exists."""
     attached: bool = False
 
 
@@ -72,7 +72,7 @@ class LeaseBook:
                 )
 
     def grant(self, epoch: int, version: int, manifest: bytes, expires_at: float, *, durable: bool) -> Held:
-        """A new lease. One that is not durable is the daemon's own and ends with it."""
+        """Create a lease. Unless it is `durable`, it is kept only in memory, which suits the daemon's own reads."""
         held = Held(secrets.token_hex(12), epoch, version, manifest, expires_at, LeaseState.HELD, durable, True)
         self._keep(held)
         return held
@@ -105,7 +105,7 @@ class LeaseBook:
         return held
 
     def expire(self, now: float) -> None:
-        """Mark what ran out; forget what ended long ago and holds nothing back."""
+        """Mark overdue leases as expired, and forget ended ones that are over a day old and whose slot is gone."""
         self._save()
         while self._absent:
             self.detach(self._absent.pop(), now + _RETURN_S)
@@ -121,7 +121,7 @@ class LeaseBook:
         )
 
     def move(self, id: str, epoch: int, version: int, manifest: bytes) -> None:  # noqa: A002
-        """The slot under a lease became another version with its holder's consent."""
+        """Transfer a lease to the new version of its slot, after an in-place update that its holder asked for."""
         held = self._leases.get(id)
         if held is not None and held.state is LeaseState.HELD:
             self._keep(replace(held, epoch=epoch, version=version, manifest=manifest))
@@ -133,7 +133,7 @@ class LeaseBook:
                 self._keep(replace(held, state=LeaseState.VOIDED))
 
     def slot_gone(self, epoch: int, version: int, *, but: str = "") -> None:
-        """The version's inodes were unlinked: what was held on them is over, `but` for one lease."""
+        """Void the leases on a version whose files were unlinked, except the lease with the ID `but`."""
         for held in self._on(epoch, version):
             if held.id == but:
                 continue
@@ -145,7 +145,7 @@ class LeaseBook:
         return {(held.epoch, held.version) for held in self._leases.values() if held.on_slot}
 
     def is_held(self, epoch: int, version: int) -> bool:
-        """Whether anyone holds the version."""
+        """Whether the version has an active lease."""
         return any(held.state is LeaseState.HELD for held in self._on(epoch, version))
 
     def holders(self, epoch: int, version: int) -> list[str]:
@@ -153,7 +153,7 @@ class LeaseBook:
         return [held.id for held in self._on(epoch, version) if held.state is LeaseState.HELD]
 
     def count(self) -> int:
-        """Leases that are held now, on any version."""
+        """Return the number of active leases on all versions."""
         return sum(held.state is LeaseState.HELD for held in self._leases.values())
 
     def is_tainted(self, epoch: int, version: int) -> bool:
@@ -195,7 +195,7 @@ class LeaseBook:
             self._save()
 
     def _save(self) -> None:
-        """Write changed leases to the catalog. If that fails they hold in memory, and `expire` tries again."""
+        """Write changed leases to the catalog. If that fails they stay in memory, and `expire` tries again."""
         try:
             for id_ in list(self._unsaved):
                 held = self._leases.get(id_)

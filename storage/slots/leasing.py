@@ -1,7 +1,7 @@
 """Grant, renew and end readers' leases on a stream's versions. `leases.py` stores them.
 
-Invariant: a lease is granted only on a slot that may be served, in the same hold of the lock that found it so. From
-then on the slot counts as exposed, and until the lease has ended only its holder may update it in place.
+Invariant: a lease is granted only on a slot that may be served, and the lock is not released between the check and the
+grant. From then on the slot counts as exposed, and until the lease has ended only its holder may update it in place.
 
 Locking: any thread may call `Leases`. Every method but `problem` and `restore` takes the stream's slot lock and may
 write the catalog under it, so the event loop grants leases only through `try_take`, which does not wait.
@@ -31,7 +31,7 @@ QUICK_AUDIT_FILES: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """A reader's hold on a version until `expires_at` (Unix seconds)."""
+    """A guarantee to a reader that a version's files stay unchanged until `expires_at` (Unix seconds)."""
 
     id: str
     stream: str
@@ -69,7 +69,7 @@ class Leases:
         self._files = files
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self.hash_on_read = False
-        """Whether only proven slots can be leased. `Verifier.prove` makes a slot so."""
+        """Whether only proven slots can be leased. `Verifier.prove` hashes a slot and marks it as proven."""
 
     def restore(self) -> None:
         """Match the leases of an earlier process with the directories that were found. Needs the lock."""
@@ -83,9 +83,9 @@ class Leases:
             self._book.slot_gone(*order)
 
     def take(self, version: int | None, ttl_s: float, now: float, *, durable: bool = True) -> Lease:
-        """Hold a version (None: the current one) for `ttl_s` seconds from `now`, Unix seconds.
+        """Lease a version, or the current one for None, for `ttl_s` seconds from the Unix time `now`.
 
-        With `durable` the lease outlives a restart of the daemon; without, it is the daemon's own and costs no write.
+        A `durable` lease survives a restart of the daemon. The others serve the daemon's own reads, and are not saved.
         Raises SlotGoneError when the version is not here or may not be served, which includes SlotUnhashedError.
         """
         with self._lock:
@@ -153,7 +153,10 @@ class Leases:
         self._directories.empty_trash()
 
     def expire(self, now: float) -> None:
-        """End the leases that ran out by `now`, and retire their slots: unlinked once not current, never rewritten."""
+        """End the leases that have expired by `now`.
+
+        Their readers may still map the files, so those are never rewritten, and are deleted once they are not current.
+        """
         with self._lock:
             with suppress(NoSpaceError):
                 self._mark.raise_if_due()

@@ -5,8 +5,8 @@ A commit goes below the high-water mark only if the slots are rebuilt on demand.
 between any two steps is safe.
 
 Locking: any thread may call `StreamSlots`. It chooses a slot and commits under the slot lock that `table.py` describes.
-It fills and rolls back a slot without the lock, and holds the source as a read meanwhile. A `SlotWriter` takes its own
-lock before it calls back to commit or abort.
+It fills and rolls back a slot without the lock, and registers a read on the source meanwhile. A `SlotWriter` takes its
+own lock before it calls back to commit or abort.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from .writer import SlotWriter
 __all__ = ["Lease", "Slot", "StreamSlots"]
 
 STANDBY_COMMITS: Final = 16
-"""After a reader and an update have met, a standby slot spares so many further updates a copy of the model."""
+"""For how many commits a standby slot is kept after a reader has overlapped an update. It saves copying the model."""
 
 
 class StreamSlots(SlotTable):
@@ -73,7 +73,7 @@ class StreamSlots(SlotTable):
         """The changes of recent commits. Empty unless `use_scratch` was called."""
         self._space = space = space or Space(self._files, margin_bytes=0)
         self._next = SetAside(space, directory, f"the next version of {stream}")
-        """Space for the version that `begin` is making files for, or that it will."""
+        """Disk space that is reserved for the next version until `begin` has allocated its files."""
         self.folder = self._directories.folder
         self.prefers_one = False
         self._standby_commits = 0
@@ -88,14 +88,14 @@ class StreamSlots(SlotTable):
         self.prefers_one = self._directories.skips_standby = True
 
     def expect_readers(self) -> None:
-        """Note that a reader has met an update."""
+        """Keep a standby slot for the next STANDBY_COMMITS commits, because a reader has overlapped an update."""
         with self._lock:
             self._standby_commits, self._directories.skips_standby = STANDBY_COMMITS, False
 
     def relocate(self) -> None:
         """Move the slots from their directory to RAM or back, unless one is damaged. No version may begin meanwhile.
 
-        Readers keep the files that they have opened. Only the move to RAM can wait, and is left out for them.
+        Readers keep the files that they have opened. A move to RAM is not urgent, so it is skipped while any is active.
         Raises OSError and NoSpaceError.
         """
         may_wait = not self.folder.is_in_ram
@@ -125,7 +125,8 @@ class StreamSlots(SlotTable):
     def withdraw(self, slot: Slot, damage: Damage = ANYWHERE) -> Slot:
         """Stop serving a damaged slot and void its leases.
 
-        The logs of recent steps stay only if a hash has confirmed each, and the damage has been located.
+        The change logs of recent steps may be wrong too. They are kept only if every step was hashed when it was
+        committed, and `damage` names what is affected.
         """
         with self._lock:
             if not slot.twin and (self.leases.hash_on_read or damage == ANYWHERE):
@@ -173,7 +174,7 @@ class StreamSlots(SlotTable):
 
         A spare slot that already holds `source` is used as it is; otherwise one is filled by copying. A single slot is
         updated in place with an undo journal, and only the holder of the lease `exclusive` may be reading it.
-        With `blank`, the files are new, and the caller fills them from `source`, which it holds.
+        With `blank`, the files are new and empty. The caller fills them from `source`, and must keep that unchanged.
         Raises SlotsBusyError when every slot is in use, NoSpaceError, or SlotGoneError.
         """
         if self._directories.pending:
@@ -211,7 +212,10 @@ class StreamSlots(SlotTable):
     def _choose(
         self, layout: Layout, source: Slot | ByteSource | None, exclusive: str
     ) -> tuple[Callable[[SlotWriter], None], Directory | None]:
-        """Take a directory; what is left to do to fill it, and one that is pinned until that is done."""
+        """Choose the directory to write, and create its writer.
+
+        Returns a function that fills it, and any source directory on which the caller must then call `end_read`.
+        """
         self.auditor.drop_damaged()
         if not isinstance(source, Slot):
             try:
@@ -314,7 +318,7 @@ class StreamSlots(SlotTable):
             self._under = beside
 
     def _spare_of(self, source: Directory) -> Directory | None:
-        """A directory with the same bytes that may be written, a twin first."""
+        """Return a writable directory with the same manifest as `source`, preferring a standby slot."""
         same = sorted(self._directories.holding(source.state.manifest), key=lambda each: each.is_ready)
         return next(
             (each for each in same if self.inventory.is_free(each) and not self.inventory.is_tainted(each)), None
@@ -341,12 +345,12 @@ class StreamSlots(SlotTable):
         )
 
     def _victim(self, keep: Directory | None) -> Directory | None:
-        """The directory that makes way for a new version; None when there is room for one more."""
+        """Return the directory to evict for a new version, or None if `count` allows one more."""
         newest = self._directories.newest()
         free = [each for each in self._directories.all if each is not keep and self.inventory.is_free(each)]
         if not free and newest and newest is not keep and newest.state.withdrawn and not self.inventory.is_held(newest):
-            free = [newest]  # it is not served, and nobody mends it now
-        # With one slot, what cannot be made in place stands beside the old version until it is committed.
+            free = [newest]  # it is withdrawn, and no repair is running
+        # With one slot, a version that cannot be built in place gets a second directory until it is committed.
         room = self.count if self.count > 1 or free else 2
         if len(self._directories.all) < room:
             return None
@@ -409,7 +413,7 @@ class StreamSlots(SlotTable):
             if before:
                 self._book.move(self._exclusive, epoch, version, manifest)
                 self._book.slot_gone(*before)
-            # The version is committed: a catalog that cannot be written now is written by the next `expire`.
+            # The version is already committed. If the catalog cannot be written now, the next `expire` saves the mark.
             with suppress(StorageError):
                 self.mark.raise_to(found)
             self._standby_commits = max(self._standby_commits - 1, 0)
@@ -483,13 +487,16 @@ class StreamSlots(SlotTable):
             self._building = self._under = None
 
     def blame_patch(self) -> None:
-        """Note that the patch caused the last mismatch. Otherwise the next commit puts the spare's readers in doubt."""
+        """Clear the last mismatch, because the patch was wrong and not the slot.
+
+        Otherwise the next commit records a doubt about the versions that readers have received.
+        """
         with self._lock:
             self.exposure.mismatch = None
             self.exposure.save()
 
     def recover(self) -> None:
-        """Bring back the spare that was being written when the process ended. `begin` does it where nobody did.
+        """Roll back the slots whose update a crash or a failed abort left unfinished. `begin` calls this if needed.
 
         Takes as long as copying what had been written. Raises SlotsBusyError while a version is being built.
         """
@@ -499,13 +506,13 @@ class StreamSlots(SlotTable):
             self._recovering = True
         try:
             while self._directories.pending:
-                self._give_back(self._directories.pending[-1])  # stays until it is done, to be tried again
+                self._give_back(self._directories.pending[-1])  # stays in the list for a retry if this fails
                 self._directories.pending.pop()
         finally:
             self._recovering = False
 
     def _give_back(self, found: Directory, left: list[Touched] | None = None) -> None:
-        """End a building without a version, without keeping anyone waiting for the copying."""
+        """Roll back or drop a directory whose update was not committed. The copying happens outside the lock."""
         with self._lock:
             for each in self._directories.holding(found.state.manifest):
                 self.auditor.check(each)

@@ -1,7 +1,7 @@
 """Assemble a checkpoint from blocks while newer versions keep arriving.
 
-The files have the layout of one version, the target. When the target changes, the blocks that are here stay as they
-are, and each remembers its own version. They are the source from which their successors are made.
+The files have the layout of one version, the target. When the target changes, the blocks on disk stay as they are,
+and the version of each is tracked. The caller patches them forward to the new target instead of fetching them again.
 
 Only the versions' manifest digests are saved. After a restart or a crash, hashing tells which blocks are here.
 """
@@ -54,9 +54,9 @@ class PartialCopy:
         self._versions: dict[bytes, tuple[int, Layout]] = {}  # each with the number that stands for it in `_held`
         self._held = np.zeros(0, np.int64)  # each block's version
         self._hashes = np.zeros((0, DIGEST_BYTES), np.uint8)  # each block's digest, where it is known
-        self._present = np.zeros(0, bool)  # whether a block is of the target, or will be made from what is here
+        self._present = np.zeros(0, bool)  # whether a block matches the target, or can be patched to match it
         self._aside: dict[int, bytes] = {}
-        self._matches: dict[bytes, NDArray[np.bool_]] = {}  # by version; an unchanged block is of several
+        self._matches: dict[bytes, NDArray[np.bool_]] = {}  # by version; an unchanged block matches several
 
     def __contains__(self, manifest: bytes) -> bool:
         return manifest in self._versions
@@ -121,7 +121,7 @@ class PartialCopy:
         self._files.rename(self.directory / _NEW_NAME, self.directory / _MANIFEST_NAME)
 
     def recognize(self, manifest: bytes, layout: Layout, digests: bytes) -> None:
-        """Note which blocks are of a version. Those that the target has too count as the target's."""
+        """Find the blocks on disk that match a version's digests. One that also matches the target is counted there."""
         number, _ = self._versions.setdefault(manifest, (len(self._versions), layout))
         theirs, own = _same_blocks(layout, self.layout)
         found = own[(self._hashes[own] == _table(digests)[theirs]).all(axis=1)]
@@ -142,13 +142,13 @@ class PartialCopy:
         self._present[list(blocks)] = False
 
     def locate(self, manifest: bytes, file: int, offset: int) -> int | None:
-        """Return the number of the block that was written with a byte of some version, or None."""
+        """Return the number of the local block that holds this byte of the version `manifest`, or None."""
         first = self.layout.derived(_firsts).get(_identity(self._versions[manifest][1], file))
         block = None if first is None else first + offset // BLOCK_BYTES
         return block if block is not None and self._matches[manifest][block] else None
 
     def read(self, manifest: bytes, file: int, offset: int, size: int) -> bytes | None:
-        """Return a range within one block of some version, unverified, or None if it is not here."""
+        """Return a range within one block of the version `manifest`, unverified, or None if it is not here."""
         if (block := self.locate(manifest, file, offset)) is None:
             return None
         return (self._aside.get(block) or self._pread(block))[offset % BLOCK_BYTES :][:size]
@@ -172,7 +172,7 @@ class PartialCopy:
         self._aside = {block: data for block, data in self._aside.items() if is_needed(block)}
 
     def verify(self) -> bool:
-        """Hash every block and mark those that are not of the target as missing. Returns whether it is complete."""
+        """Hash every block and mark those that differ from the target as missing. Returns whether none is missing."""
         self._hash(np.arange(len(self._blocks)))
         self._present[:] = False
         self.recognize(self.manifest, self.layout, self.digests)
@@ -207,7 +207,7 @@ class PartialCopy:
             raise NoSpaceError(f"{self.directory} has {free_bytes} bytes free and needs {new_bytes}: free some space")
 
         def create(number: int) -> None:
-            # Under another name first: a file that is not fully allocated must never be mapped.
+            # Allocate under a temporary name, because a file that is not fully allocated must never be mapped.
             path, new = self.directory / layout.files[number].path, self.directory / f"{_NEW_NAME}-{number}"
             make_anew(self._files, new, layout.files[number].size)
             make_folders(self._files, path.parent)

@@ -2,8 +2,8 @@
 
 Invariant: only blocks that match the digest table are written, and never into a slot that is served or held.
 
-Locking: any thread may call `Repairer`. It takes the stream's slot lock to choose the slots, and holds them as reads,
-without the lock, while it copies blocks.
+Locking: any thread may call `Repairer`. It takes the stream's slot lock to choose the slots. It copies blocks without
+the lock, and registers a read on each slot so that none is reused meanwhile.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class Repairer:
     ) -> list[int]:
         """Repair the blocks `bad` of a slot from another slot with the same manifest, or from `fetch(number)`.
 
-        Only blocks that hash to the digest table are written, into new inodes where a reader may have the old ones
-        mapped. Returns the blocks that nobody had; when there are none, a `verify_slot` over the whole slot and
-        `mark_proven` make it served again. The slot must be a twin, suspect or withdrawn. Raises SlotGoneError,
+        Only blocks that match the digest table are written. A file that a reader may still have mapped gets a new inode
+        first. Returns the blocks that no source could supply. If there are none, call `verify_slot` and `mark_proven`
+        to serve the slot again. The slot must be a standby, suspect or withdrawn. Raises SlotGoneError,
         SlotsBusyError, NoSpaceError.
         """
         with self._lock:
@@ -66,7 +66,7 @@ class Repairer:
                     make_anew(self._files, found.path / file.path, file.size)
 
     def _to_repair(self, slot: Slot) -> Directory:
-        """A slot that nobody reads and that is not served. Under the lock. Raises SlotsBusyError, StorageError."""
+        """Prepare a slot for repair. Needs the lock. Raises StorageError if the slot is served, in use or gone."""
         found = self._inventory.get(slot)
         if found.is_whole and found.is_ready:
             raise StorageError(f"{found.path} is being served: withdraw it before it is repaired")
@@ -76,7 +76,7 @@ class Repairer:
             raise SlotGoneError(f"{found.path} was removed by another process")
         self._directories.normalize(self._directories.tree(found))
         found.verified = b""
-        found.mapped.close()  # what is mapped may not be what stands under the names any more
+        found.mapped.close()  # another process may have replaced the files since they were mapped
         return found
 
     def _mend(

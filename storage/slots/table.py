@@ -1,9 +1,10 @@
-"""Open a stream's slots, and look up, hold and withdraw their versions.
+"""Open a stream's slots, and look up, read and withdraw their versions.
 
 Invariant: `current` returns only a committed version that is intact as far as is known, and never one that is older
 than a version committed here before. Bytes that `hold` yields are not written until the context ends.
 
-Each other job has a part, which callers use directly. A part uses only those that are declared before it.
+The table's public attributes, such as `leases` and `verifier`, do the other jobs, and callers use them directly. Each
+of these parts depends only on those that are declared before it.
 
 Locking: any thread may call the table and its parts. They share one reentrant lock, the *slot lock*, because each of
 their decisions depends on who holds a slot. The lock of `DoubtLog` comes after it, and the catalog's lock last.
@@ -87,9 +88,9 @@ class SlotTable:
         self._directories.on_demand = value
 
     def open(self) -> None:
-        """Read what is there and finish, undo or drop what a crash left half-done.
+        """Load the slots from disk, and finish, undo or drop any update that a crash interrupted.
 
-        Raises HomeError for a directory that is not ours or of a later format.
+        Raises HomeError for a directory that is not a slot of this stream, or that has a later format.
         """
         with self._lock:
             self._directories.open(ours=self.mark.load())
@@ -104,19 +105,19 @@ class SlotTable:
     def current(self) -> Slot | None:
         """The newest committed version, if it may be served.
 
-        None as well while it is withdrawn, unverified after a reboot, or older than what was once committed here.
+        Returns None while it is withdrawn, unverified after a reboot, or below the high-water mark.
         """
         with self._lock:
             newest = self._directories.newest()
             return shown(newest) if newest and self.inventory.is_servable(newest) else None
 
     def slots(self) -> list[Slot]:
-        """All slots, oldest first; twins and unservable ones included."""
+        """Return all slots, oldest first, including standby slots and those that may not be served."""
         with self._lock:
             return [shown(each) for each in sorted(self._directories.all, key=lambda each: (each.order, each.is_ready))]
 
     def find(self, manifest: bytes) -> Slot | None:
-        """A slot that holds the bytes of a manifest, a committed one rather than a twin."""
+        """Return an intact slot with this manifest, preferring a committed slot to a standby slot."""
         with self._lock:
             found = self._directories.holding(manifest)
             return shown(found[0]) if found else None
@@ -125,7 +126,8 @@ class SlotTable:
     def hold(self, slot: Slot, *, expose: bool = False) -> Iterator[MappedFiles]:
         """Keep a slot from being written or removed while its bytes are read. Raises SlotGoneError.
 
-        With `expose`, something that is made from them goes to a reader without being hashed.
+        Pass `expose` if data derived from them, such as a delta, goes to a reader unhashed. Damage that is found in the
+        slot later then puts that data in doubt.
         """
         with self._lock:
             found = self.inventory.get(slot)

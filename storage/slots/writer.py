@@ -68,9 +68,10 @@ class SlotOwner(Protocol):
 
 
 class SettledBlocks:
-    """Counts what is written to each block of `layout`, numbered as in `Layout.blocks`. Thread-safe.
+    """Tracks which blocks of `layout` are *settled*, that is completely written, and keeps their hashes. Thread-safe.
 
-    Each byte is to be written once. A block that is written to again is never settled any more.
+    Blocks are numbered as in `Layout.blocks`. Each byte should be written once: a further write to a settled block
+    discards its hash, and the block never settles again.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -81,7 +82,7 @@ class SettledBlocks:
         self._lock = threading.Lock()
 
     def written(self, file: int, offset: int, size: int) -> list[int]:
-        """Note that a range of a file has been written. Returns the blocks that nothing is left to be written to."""
+        """Note that a range of a file has been written. Returns the blocks that this write has completed."""
         settled, left, end = [], self._left, offset + size
         number, edge = self._firsts[file] + offset // BLOCK_BYTES, offset - offset % BLOCK_BYTES
         with self._lock:
@@ -96,7 +97,7 @@ class SettledBlocks:
         return settled
 
     def hashed(self, number: int, digest: bytes) -> None:
-        """Keep what a settled block hashes to, unless it was written to meanwhile."""
+        """Store the hash of a settled block, unless the block was written to meanwhile."""
         with self._lock:
             if self._left[number] == 0:
                 self._digests[number] = digest
@@ -117,7 +118,7 @@ class SettledBlocks:
             return dict(self._digests)
 
     def unhashed_bytes(self) -> int:
-        """Bytes of all other blocks."""
+        """Return the total size of the blocks that have no stored hash."""
         return int(self.blocks[:, 2].sum() - self.blocks[list(self.digests()), 2].sum())
 
 
@@ -137,12 +138,12 @@ class SlotWriter:
         self.mapped = mapped
         self.keep_old = keep_old
         self.scanned = False
-        """Whether some positions depended on all old values, so that only a hash shows that they were right."""
+        """Whether decoding found some positions by scanning the slot's old values. Only a hash can confirm those."""
         self.damage: Damage | None = None
         """Where the slot's old bytes, or the result, were not what a patch expected."""
         self.on_mismatch: Callable[[Damage], object] = lambda _damage: None
         self.left: list[Touched] | None = None
-        """What an abort still has to copy back after `revert`. None stands for all that the journal lists."""
+        """The ranges that an abort must still restore after `revert`. None means every range in the journal."""
         self.durable = False
         """Whether the files are written back before the commit."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
@@ -168,7 +169,7 @@ class SlotWriter:
 
     @property
     def layout(self) -> Layout:
-        """The layout of the version in the making."""
+        """The layout of the version that is being built."""
         return self.mapped.layout
 
     def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
@@ -200,7 +201,7 @@ class SlotWriter:
     def replay(self, record: Batch, *, logged: bool = False) -> None:
         """Apply changes that are already decoded, without checking the old values.
 
-        With `logged`, they come from a log that the recorder has adopted.
+        Pass `logged` if they come from a log that the recorder has adopted, so that they are not recorded twice.
         """
         with self._working() as mapped:
             self._write(mapped, Batch.of(record), hashing=False, log=None if logged else self.recorder.append)
@@ -254,7 +255,7 @@ class SlotWriter:
                 self._settled.hashed(number, digest.tobytes())
 
     def _journal_extents(self, ranges: NDArray[np.int64]) -> None:
-        """List the extents of (file, offset, size) rows in the journal, unless it has them."""
+        """Append the extents that cover (file, offset, size) rows to the journal, each only once."""
         extents = {
             (file, start)
             for file, offset, size in ranges.tolist()
@@ -273,7 +274,7 @@ class SlotWriter:
         return self.mapped.region(number, offset, size)
 
     def read(self, file: int, offset: int, size: int) -> Bytes:
-        """The same as `view`; makes a building a `ByteSource`."""
+        """Do the same as `view`, under the name that `ByteSource` requires."""
         return self.view(file, offset, size)
 
     def advance(self, layout: Layout) -> None:
@@ -324,18 +325,18 @@ class SlotWriter:
         return self.hashes(block_checksum, threads)
 
     def hashes(self, hash_block: BlockHash, threads: int | None = None) -> bytes:
-        """Any hash of each block, in the same order."""
+        """Return `hash_block` of each block, concatenated in the order of `Layout.blocks`."""
         known = self._settled.digests() if hash_block is self._hash_block else {}
         return block_digests(self, threads or self._threads, known, hash_block)
 
     def unhashed_bytes(self) -> int:
-        """What `digests` has to read."""
+        """Return how many bytes `digests` still has to hash."""
         return self._settled.unhashed_bytes()
 
     def commit(self, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool) -> Slot:
-        """Make this the stream's current version: a rename.
+        """Make this the stream's current version by renaming its directory.
 
-        Raises NotNewerError, SlotsBusyError, NoSpaceError; then it may be tried again, or aborted.
+        Raises NotNewerError, SlotsBusyError or NoSpaceError, after which the caller may retry or abort.
         """
         with self._alone():
             if self.durable:
@@ -345,7 +346,7 @@ class SlotWriter:
             return slot
 
     def commit_twin(self, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool) -> Slot:
-        """Keep this as the hidden copy of a committed version, to be written next."""
+        """Keep this as the standby slot: a hidden copy of a committed version, which takes the next patch."""
         with self._alone():
             slot = self._slots.commit_twin(self, epoch, version, manifest, label, proven=proven)
             self._end()
@@ -376,9 +377,9 @@ class SlotWriter:
                 self.left = dense + [each for each in journaled if each.size == WHOLE]
 
     def abort(self) -> None:
-        """Give up: the directory is brought back to what it held before where a twin allows, or dropped.
+        """Roll the directory back from its undo journal or from an intact copy, or drop it if neither exists.
 
-        No effect after an end. Never fails for what the building went through; OSError of the device passes.
+        Does nothing after a commit or an abort. It also works after a failed chunk, but may raise OSError.
         """
         with self._idle:
             if self._ended:

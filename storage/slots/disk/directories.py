@@ -9,7 +9,7 @@ follow any step; the right column shows how the next start recovers:
     write     journal entry, then bytes    BUILDING: copied back from a slot with the same manifest, else dropped;
                                            UNDO: old bytes written back
     settle    half-made files removed
-              layout file, state READY     the version counts as made: opening gives it its name
+              layout file, state READY     the version counts as committed: opening renames the directory
               journal removed
               rename to v<N> or .twin-<N>
     drop      rename to .trash-…           opening removes it
@@ -73,9 +73,9 @@ class Directory:
     verified: bytes = b""
     """The fingerprint at the start of the latest verification."""
     exposed: bool = False
-    """A reader may have bytes from it that no commit has hashed since, so damage that is found in it casts a doubt."""
+    """Whether a reader has used it since a commit last hashed it. If so, damage that is found in it becomes a doubt."""
     misread: bool = False
-    """What makes it suspect may have reached a reader, so only a verification can spare that reader a doubt."""
+    """Whether a reader may have seen the change that made it suspect. Dropping it unverified then records a doubt."""
     cached: bool = True
     """Its pages may be in memory."""
     proven_s: float = -math.inf
@@ -83,27 +83,27 @@ class Directory:
 
     @property
     def path(self) -> Path:
-        """Where it is."""
+        """The directory's current path."""
         return self.mapped.directory
 
     @property
     def layout(self) -> Layout:
-        """Which files it has."""
+        """The layout of the directory's files."""
         return self.mapped.layout
 
     @property
     def order(self) -> tuple[int, int]:
-        """(epoch, version): the order of versions."""
+        """The (epoch, version) pair by which versions are sorted."""
         return self.state.epoch, self.state.version
 
     @property
     def is_whole(self) -> bool:
-        """Whether its bytes can be taken for those of its manifest."""
+        """Whether it is presumed intact: it holds a version, and is neither suspect nor withdrawn."""
         return bool(self.state.manifest) and not self.suspect and not self.state.withdrawn
 
     @property
     def is_ready(self) -> bool:
-        """Whether it is a committed version, not a twin."""
+        """Whether it holds a committed version, as opposed to a standby copy or an unfinished update."""
         return self.state.phase is Phase.READY
 
 
@@ -137,7 +137,7 @@ class Directories:
         make_folders(self._files, self.root)
 
     def note_copied(self) -> None:
-        """Go on with the copies that have just replaced all files. Raises NoSpaceError."""
+        """Map the files again and renew their fingerprints, after a move to or from RAM. Raises NoSpaceError."""
         self._new_file = None
         for found in self.all:
             found.mapped.close()
@@ -147,9 +147,9 @@ class Directories:
             self.restate(found, msgspec.structs.replace(found.state, fingerprint=fingerprint, proven=False))
 
     def open(self, *, ours: bool = False) -> None:
-        """Read what is there; finish, undo or drop what a crash left half-done, if that is needed to serve.
+        """Load the slot directories, and finish, undo or drop interrupted updates as far as serving requires.
 
-        A spare that was being written is left in `pending`: bringing it back may take long, and nobody waits for it.
+        A spare that was being written is left in `pending`: its rollback may be slow, and no reader needs it.
 
         Raises HomeError for a slot of a later format. A foreign directory with a slot's name raises it too, unless the
         stream's folder is known to be `ours`.
@@ -213,7 +213,7 @@ class Directories:
             else:
                 self._name(each)
 
-    # looking
+    # lookups
 
     def newest(self) -> Directory | None:
         """The newest committed version."""
@@ -241,7 +241,7 @@ class Directories:
         return SlotTree(self._files, found.path, found.layout)
 
     def audit(self, found: Directory) -> bool:
-        """Mark a directory as suspect if another process has changed it. Returns True if that is news."""
+        """Mark a directory as suspect if another process has changed it. Returns whether this call did so."""
         if not found.is_whole or self.tree(found).fingerprint() == found.state.fingerprint:
             return False
         found.suspect = True
@@ -257,10 +257,10 @@ class Directories:
             tree.reset_modes(self._new_file)
         return removed
 
-    # changing
+    # changes
 
     def create(self, layout: Layout, *, beside: bool = False) -> Directory:
-        """A new directory under the name of the one being built, or `beside` it, empty, of nothing yet."""
+        """Create `.building`, or `.building-beside` with `beside`. It has no checkpoint files and no version yet."""
         path = self._building_path(_BESIDE if beside else _BUILDING)
         self._files.make_folder(path)
         state = SlotState(Phase.BUILDING, self._stream, 0, 0, b"", "", layout.root(), self.boot, False, False)
@@ -273,7 +273,7 @@ class Directories:
         return Directory(state, suspect=False, mapped=self._mapped(path, layout))
 
     def take(self, found: Directory, phase: Phase, *, forget: bool) -> None:
-        """Take a directory out of use to be written. With `forget`, what it holds is of no use any more."""
+        """Rename a directory to `.building` for an update. `forget` clears its version, so an abort drops it."""
         before = found.state
         self._rename(found, self._building_path())
         self.all.remove(found)
@@ -288,7 +288,7 @@ class Directories:
             raise
 
     def settle(self, found: Directory, state: SlotState, mapped: MappedFiles) -> None:
-        """What is being built now holds `state`, in files as `mapped`: say so in its state file, then name it."""
+        """Finish an update: write `state` and the layout of `mapped`, then give the directory its final name."""
         if found.state.phase in (Phase.BUILDING, Phase.UNDO):
             tree = SlotTree(self._files, found.path, mapped.layout)
             self.normalize(tree, keep=(JOURNAL_NAME, BACKUP_NAME))
@@ -307,16 +307,16 @@ class Directories:
         self._name(found)
 
     def give_back(self, found: Directory) -> None:
-        """End a building without a version: back to what the directory held, or to the trash."""
+        """Roll an uncommitted update back to the directory's previous version, or move the directory to the trash."""
         self.put_back(found, self.bring_back(found, self.holding(found.state.manifest)))
 
     def bring_back(
         self, found: Directory, good: Sequence[Directory], left: list[Touched] | None = None
     ) -> SlotState | None:
-        """The long part of giving back: old bytes from the undo journal, or from `good` directories that hold them.
+        """Do the slow half of `give_back`: restore the old bytes from the undo journal, or from the `good` copies.
 
-        Touches nothing but the directory itself, so it needs no lock while `good` stays. Returns what the directory
-        holds then, None for nothing of use. `left` replaces a spare's journal.
+        Only this directory is written, so no lock is needed while `good` stays unchanged. Returns the restored state,
+        or None if the directory is unusable. `left` lists the ranges to copy, in place of a spare's journal.
         """
         state = found.state
         try:
@@ -333,7 +333,7 @@ class Directories:
                     write_back(self._files, found.path, found.layout)
                 return msgspec.structs.replace(state, phase=Phase.READY)
             if state.phase is not Phase.BUILDING:
-                return state  # a crash just before or after it was written: it is what it says
+                return state  # the crash came before the first write or after the last, so the state is right
             if found.suspect or not state.manifest:
                 return None
             touched = read_journal(found.path / JOURNAL_NAME, self._files) if left is None else left
@@ -341,7 +341,7 @@ class Directories:
                 return None
             if touched:
                 restore(self._files, found.path, touched, good[0].mapped, self._threads)
-                if any(each.size == WHOLE for each in touched):  # the layout may be another, and so may inodes
+                if any(each.size == WHOLE for each in touched):  # the layout and the inodes may have changed
                     write_layout(self._files, found.path, good[0].layout)
                     found.mapped = self._mapped(found.path, good[0].layout)
             phase = Phase.TWIN if any(each.is_ready for each in good) else Phase.READY
@@ -352,16 +352,16 @@ class Directories:
             return None
 
     def put_back(self, found: Directory, state: SlotState | None) -> None:
-        """The short part of giving back: put the directory into use as `state`, or drop it."""
+        """Do the quick half of `give_back`: return the directory to use with `state`, or drop it if that is None."""
         if state is None:
             self._to_trash(found.path, found.mapped)
             return
-        # The journal goes first: without one the old state file says the same, and a full file system has room again.
+        # Delete the journal first to free space on a full disk. After a crash, recovery then finds nothing to undo.
         remove_file(self._files, found.path / JOURNAL_NAME)
         try:
             self.settle(found, state, found.mapped)
         except (NoSpaceError, OSError):
-            # It may be the only version here. What stands on the disk comes to the same at the next opening.
+            # It may be the only copy, so keep it. The next `open` derives the same state from the old state file.
             found.state = msgspec.structs.replace(state, fingerprint=self.tree(found).fingerprint())
             self._name(found)
 
@@ -374,23 +374,23 @@ class Directories:
             found.mapped = self._mapped(found.path, found.layout)
 
     def restate(self, found: Directory, state: SlotState) -> None:
-        """Replace a directory's state in place. Raises NoSpaceError, and then it holds until the process ends."""
+        """Rewrite a directory's state file. If this raises NoSpaceError, the new state still applies in memory."""
         if state.proven and not found.state.proven:
             found.proven_s = time.monotonic()
-        found.state, found.suspect = state, state.boot != self.boot  # holds even where it cannot be written
+        found.state, found.suspect = state, state.boot != self.boot  # applies even if the write fails
         found.misread = False
         if self._is_there(found):
             write_state(self._files, found.path, state)
 
     def drop(self, found: Directory) -> None:
-        """Take a directory away; its space is free after `empty_trash`."""
+        """Move a directory to the trash. `empty_trash` frees its space."""
         self._to_trash(found.path, found.mapped)
         self.all.remove(found)
 
     def empty_trash(self) -> None:
         """Remove what was dropped. May take seconds for large models, so it is called without a lock.
 
-        What the system refuses to remove stays for the next time: it is no reason to fail a commit.
+        A directory that cannot be deleted stays for the next call, so that it does not fail a commit.
         """
         stuck: list[tuple[Path, MappedFiles | None]] = []
         while self._trash:
@@ -407,7 +407,7 @@ class Directories:
         self._trash.extend(stuck)
 
     def _name(self, found: Directory) -> None:
-        """Give a directory the name that its state asks for; one of the same name makes way."""
+        """Rename a directory after its phase and version. Another slot with that name is dropped."""
         path = self._named(found)
         for other in [each for each in self.all if each.path == path and each is not found]:
             self.drop(other)

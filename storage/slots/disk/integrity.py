@@ -100,7 +100,7 @@ class SlotTree:
                     self._files.chmod(self._directory / path, stat.S_IMODE(found.st_mode) & ~_PERMISSIONS | mode)
 
     def hard_linked(self) -> list[int]:
-        """Return the numbers of the files that have another name, under which our writes would show."""
+        """Return the numbers of the files with hard links, through which an in-place update would be visible."""
         return [number for number, each in enumerate(map(self._stat, self._paths)) if each and each.st_nlink > 1]
 
     def _stat(self, path: str) -> os.stat_result | None:

@@ -27,7 +27,7 @@ from ...log_records import LIMIT, frame_of, framed, whole_entries
 from ...undo_record import bin_header
 
 WHOLE: Final = -1
-"""As a size: the file was made, replaced or removed."""
+"""The `Touched.size` of a file that was created, replaced or removed as a whole."""
 
 
 class Touched(msgspec.Struct, frozen=True, array_like=True):
@@ -40,7 +40,7 @@ class Touched(msgspec.Struct, frozen=True, array_like=True):
 
 
 _ONE_UNDO: Final = pack([("", 0, 0, None)])[:-1]
-"""An entry with one item, up to its `undo`."""
+"""The encoded prefix of an entry with one item, which ends just before that item's `undo` field."""
 
 
 def encode_entry(touched: Sequence[Touched]) -> bytes:
@@ -82,15 +82,15 @@ class Journal:
             self._end = end
 
     def sync(self) -> None:
-        """Make what was appended survive the machine."""
+        """Flush the appended entries to disk, so that they survive a power cut."""
         self._files.sync(self._fd)
 
     def close(self) -> None:
-        """Close the file, which is read again only if the building did not end well."""
+        """Close the file, which is read again only after an abort or a crash."""
         with self._lock:
             fd, self._fd = self._fd, -1
             if fd >= 0:
-                with suppress(OSError):  # Linux has let go of the descriptor all the same
+                with suppress(OSError):  # Linux frees the descriptor even if close fails
                     self._files.close(fd)
 
     def remove(self) -> None:
@@ -102,7 +102,7 @@ class Journal:
 def read_journal(path: Path, files: Files) -> list[Touched]:
     """All whole entries of a journal, oldest first; none when there is no journal.
 
-    A torn last entry is left out: the bytes it was to name were not touched yet.
+    A torn last entry is skipped, because the write that it describes had not begun.
     """
     found: list[Touched] = []
     try:
@@ -129,7 +129,7 @@ def read_from(path: Path, start: int, files: Files) -> Generator[tuple[int, list
 
 
 def read_backwards(path: Path, files: Files) -> Generator[Touched, None, None]:
-    """Yield the same entries newest first, holding one in memory at a time."""
+    """Yield the items of `read_journal` newest first, holding one in memory at a time."""
     try:
         fd = files.open_read(path)
     except FileNotFoundError:

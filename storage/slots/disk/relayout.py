@@ -32,7 +32,7 @@ _Piece = tuple[Path, int, int, int, int]
 class RelayoutPlan:
     """How a directory of layout `old` becomes one of layout `new`.
 
-    `kept` files stay as they are, by number in `new`; `fresh` ones are made and filled; `removed` paths go.
+    `kept` and `fresh` are file numbers in `new`: files that stay, and files to create. `removed` lists paths to delete.
     """
 
     old: Layout | None
@@ -52,15 +52,15 @@ class RelayoutPlan:
         return 2 * sum(self.new.files[file].size for file in self.kept) >= self.new.size
 
     def space_bytes(self) -> int:
-        """Bytes that must be free to make the fresh files, page by page."""
+        """Return the disk space that the fresh files need, with each rounded up to whole pages."""
         return sum(-(-self.new.files[file].size // _PAGE) * _PAGE for file in self.fresh)
 
 
 def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> RelayoutPlan:
     """The plan for a directory of layout `old` (None: empty).
 
-    With `same_bytes` the directory holds the bytes that the transition starts from, so a file is kept only when
-    each of its regions is compared with itself; otherwise any file of the right size is kept, to be overwritten.
+    With `same_bytes`, the directory holds the patch's base version, so a file is kept only if none of its regions has
+    moved. Otherwise any file with the right path and size is kept, to be overwritten.
     """
     if old is None:
         return RelayoutPlan(None, new, (), tuple(range(len(new.files))), ())
@@ -84,7 +84,7 @@ def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> RelayoutPlan:
 
 
 def _unmoved(old: Layout, new: Layout) -> set[int]:
-    """Files of `new` that stand in `old` region for region, each region matched with itself."""
+    """Return the numbers of the files of `new` whose regions all have their base at the same place in `old`."""
     starts = np.cumsum([0] + [len(file.regions) for file in old.files])
     before = {file.path: number for number, file in enumerate(old.files)}
     match = match_regions(old, new)
@@ -140,7 +140,7 @@ def _swap_in(files: Files, directory: Path, plan: RelayoutPlan, journal: Journal
     journal.append([Touched(path, 0, WHOLE) for path in paths])
     for path in plan.removed:
         remove_file(files, directory / path)
-    # A path may turn from file to folder or back, so folders that nothing needs go before new files come.
+    # A folder's path may become a file's, so unneeded folders are removed before the new files are moved in.
     _remove_empty_folders(files, directory, plan)
     for file in plan.fresh:
         target = directory / plan.new.files[file].path
@@ -166,7 +166,7 @@ def _folders_of(paths: Iterable[str]) -> set[str]:
 
 
 def make_anew(files: Files, path: Path, size: int) -> None:
-    """Put a file of `size` zeros, with its room on the disk, in the place of what is there. Raises NoSpaceError."""
+    """Replace `path` with a fully allocated file of `size` zero bytes. Raises NoSpaceError."""
     remove_file(files, path)
     make_folders(files, path.parent)
     _allocate(files, path, size)
@@ -208,7 +208,7 @@ def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, 
             done, step = 0, size
             if isinstance(source, FileSource):
                 step = BLOCK_BYTES
-                with source.opened(file) as opened, suppress(OSError):  # the loop below recovers, or says why not
+                with source.opened(file) as opened, suppress(OSError):  # the loop below copies the rest, or raises
                     done = files.copy(fd, offset, opened, source_offset, size)
             for at in range(done, size, step):
                 write_at(files, fd, source.read(file, source_offset + at, min(step, size - at)).data, offset + at)
@@ -217,7 +217,7 @@ def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, 
 
 
 def matching_pieces(old: Layout, new: Layout, targets: Container[int]) -> Iterator[tuple[int, int, int, int, int]]:
-    """Cut the runs of regions that stay together into pieces of new file and offset, old file and offset, and size."""
+    """Yield the copies that fill `targets` from `old`, as (new file, new offset, old file, old offset, size)."""
     table = old.derived(RegionTable)
     match = match_regions(old, new)
     at = 0
@@ -247,9 +247,9 @@ def _runs(file: File, match: Sequence[int], table: RegionTable) -> Iterator[tupl
 
 
 def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterable[int]) -> None:
-    """Put files with the same bytes and new inodes in the place of the old ones, which readers may keep mapped.
+    """Replace files with copies of themselves, so that later writes do not reach readers that still map them.
 
-    One file at a time, so it needs room for the largest. Raises NoSpaceError, and some files are new then.
+    It copies one file at a time, so it needs room for the largest. After a NoSpaceError, some may have been replaced.
     """
     fresh = directory / FRESH_NAME
     same = MappedFiles(directory, layout, files, writable=False)
@@ -266,9 +266,9 @@ def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterabl
 
 
 def restore(files: Files, directory: Path, touched: Sequence[Touched], good: MappedFiles, threads: int) -> None:
-    """Make a directory hold again what `good` holds, given everything that was touched since it did.
+    """Roll a directory back by copying the `touched` ranges from `good`, an intact copy of its previous version.
 
-    Raises NoSpaceError and SlotDamagedError, and then the directory is worth nothing.
+    Raises NoSpaceError or SlotDamagedError, after which the directory must be dropped.
     """
     whole = {each.path for each in touched if each.size == WHOLE}
     numbers = {file.path: number for number, file in enumerate(good.layout.files)}

@@ -28,7 +28,7 @@ _MAGIC: Final = b"PSHOME\x01"
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True):
-    """Whose a slot directory is (`home`), and which one (`directory`, drawn when it was first used)."""
+    """The ID of the home that owns a slot directory, and the random ID that the directory got at its first use."""
 
     home: Attempt
     directory: Attempt
@@ -40,7 +40,7 @@ class _Seen(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Found(Enum):
-    """How a slot directory was found."""
+    """What has happened to a slot directory since this home last used it."""
 
     NEW = "new"  # never used by this home
     SAME = "as it was left"
@@ -50,7 +50,7 @@ class Found(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SlotDirectory:
-    """A slot directory that may be used, and what there is to say about it."""
+    """A slot directory that this home has claimed, and the condition in which it was found."""
 
     path: Path
     found: Found
@@ -59,7 +59,7 @@ class SlotDirectory:
 
 
 def open_slot_dir(path: Path, catalog: Catalog, files: Files | None = None) -> SlotDirectory:
-    """Take a slot directory into use for the home of `catalog`. Raises HomeError when it belongs to another home."""
+    """Claim a slot directory for the home of `catalog`. Raises HomeError when it belongs to another home."""
     files = files or Files()
     make_folders(files, path)
     home = catalog.get(HOME_KEY)
@@ -128,9 +128,9 @@ def slot_count(slots: int, *, is_head: bool) -> int:
 def check_fit(
     slot_dir: Path, home: Path, model_bytes: int, slots: int, memory_limit_bytes: int, files: Files | None = None
 ) -> list[str]:
-    """What will not fit, one line each, if `slots` versions of a model are to stand in `slot_dir`; nothing if all does.
+    """Check that `slots` copies of a model fit into `slot_dir`. Returns one message for each shortage.
 
-    The home needs room for the chunks of one full transition, and for some steps beside it.
+    The home also needs room for the chunks of one snapshot and a few patches.
     """
     files = files or Files()
     problems = []

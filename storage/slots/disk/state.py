@@ -7,8 +7,8 @@
     11      N      MessagePack array: the fields of SlotState
     11+N    32     BLAKE3 of all before it
 
-It is replaced by rename and is durable before the directory gets its version's name. The layout stands beside it
-in a file of its own, because it is long and seldom changes.
+It is replaced by rename and is durable before the directory gets its version's name. The layout has a separate file,
+because it is long and seldom changes.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ _LIMIT: Final = 64 * 1024
 
 
 class Phase(IntEnum):
-    """What a slot directory is. Values are disk format."""
+    """The role of a slot directory. The numbers are stored in the state file."""
 
     READY = 0  # a committed version
-    TWIN = 1  # a hidden copy of a committed version, to be written next
+    TWIN = 1  # the standby slot: a hidden copy of a committed version, which takes the next patch
     BUILDING = 2  # being written; the journal says where it differs from the version named in the state
     UNDO = 3  # being written, and the journal holds the old bytes
 
 
 class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What a slot holds. While it is written, the version it held before (no manifest: nothing of use)."""
+    """The version in a slot. During an update it is the previous one, or has an empty manifest if there is none."""
 
     phase: Phase
     stream: StreamName
@@ -61,13 +61,13 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     manifest: MaybeDigest
     label: Label
     layout: Digest
-    """Root of the layout in the file beside."""
+    """The digest of the slot's layout file."""
     boot: Attempt
     """The kernel's boot id when the bytes were written: after another boot, unsynced pages may be lost."""
     proven: bool
     """Every byte was checked against what the publisher signed."""
     withdrawn: bool
-    """A block was found that is not the trainer's: not to be served until repaired."""
+    """A block did not match its signed digest, so the slot is not served until it is repaired."""
     fingerprint: MaybeDigest = b""
     """`SlotTree.fingerprint` when the contents were last written or verified. The first release wrote none."""
 
@@ -126,7 +126,7 @@ def write_layout(files: Files, directory: Path, layout: Layout) -> None:
 
 
 def read_layout(files: Files, directory: Path, root: bytes) -> Layout:
-    """A slot's layout, which must have this root. Raises SlotStateError."""
+    """Read a slot's layout, whose digest must be `root`. Raises SlotStateError."""
     path = directory / LAYOUT_NAME
     try:
         if not is_regular(files.lstat(path)):
