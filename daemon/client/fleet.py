@@ -62,6 +62,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     seconds: dict[str, float] = {}
     """Time that the committed version spent in each stage here: publish, download, rebuild, load."""
+    release: str | None = None
+    """The version of patchswarm that its daemon runs; "older" if that is before 0.4.0, and null if it is not known."""
 
 
 class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,12 +8,14 @@ import secrets
 import time
 from typing import Final
 
+from ... import __version__
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import FUTURE_S, LIVELY_S
 from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.wire.manifest import (
     MAX_CONTROLLERS,
     MAX_LABEL,
+    MAX_RELEASE,
     REVISION,
     SERIAL_BITS,
     CheckResult,
@@ -138,6 +140,7 @@ class OwnRecord:
             started_ms=self.started_ms,
             checks=self.checks,
             vouches=self.vouches,
+            release=__version__[:MAX_RELEASE],
         )
         return sign(record, own.node_key)
 

@@ -39,6 +39,8 @@ class HostState:
     source: Source
     online: bool
     age_s: float
+    release: str | None = None
+    """As in `record`; None while that does not come from the daemon's latest start."""
 
     @property
     def serving(self) -> Order | None:
@@ -151,7 +153,8 @@ class FleetTable:
                 report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)
             if node in heard_s:
                 age_s = now_s - heard_s[node]
-            hosts.append(HostState(node, name, record, report, source, online, age_s))
+            release = None if (entry and restarted) or record.unlisted else record.release
+            hosts.append(HostState(node, name, record, report, source, online, age_s, release))
         return hosts
 
     def routers(

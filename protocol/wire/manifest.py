@@ -20,6 +20,7 @@ MAX_ENGINES: Final = 32
 MAX_CHECKS: Final = 64
 MAX_KINDS: Final = 512
 MAX_CAUSE: Final = 200
+MAX_RELEASE: Final = 32
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
@@ -206,6 +207,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The results on which every host may rely. It counts only in an issuer's record."""
     trainers: Annotated[tuple[tuple[Digest, StreamName], ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
     """Like `controllers`, for the nodes that have the right only for the stream of their publish token."""
+    release: Annotated[str, msgspec.Meta(max_length=MAX_RELEASE)] = ""
+    """The version of patchswarm that the node runs, only for display. Empty up to 0.3.0."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

@@ -3,8 +3,9 @@
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
-from support.released import FOURTH, THIRD, released_command
+from support.released import FOURTH, RELEASES, THIRD, released_command
 
+from patchswarm import __version__
 from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import Registration, ServedVersion
 
@@ -20,12 +21,33 @@ def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
             assert client.wait_fleet("qwen", version, until="committed").reached == 1
         host = client.fleet("qwen").hosts[1]
         assert (host.name, host.source, host.committed, host.serving) == (old.address, "record", 2, None)
+        assert [each.release for each in client.fleet("qwen").hosts] == [__version__, "older"]
         with pytest.raises(BarrierTimeoutError, match="older release"):
             client.wait_fleet("qwen", timeout_s=0)
         assert [(peer.connected, peer.strikes) for peer in old.client.peers()] == [(True, 0)]
         old.kill()
         with pytest.raises(BarrierTimeoutError, match="0 of 0 hosts"):
             client.wait_fleet("qwen", 3, until="committed", timeout_s=1)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(root, tmp_path, release):
+    """Neither host can be dialed, so each learns of the other only through the released head."""
+    with Fleet(root) as fleet:
+        add(fleet, "head", released_command(release)).start()
+        for name in "ab":
+            add(fleet, name, CURRENT, node={"listen": ""}).start()
+        fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
+        client = fleet.nodes["a"].client
+        client.wait("qwen", 1, 120)
+        client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=120)
+        found = {each.site: each.release for each in client.fleet("qwen").hosts}
+        assert found == {"region/a": __version__, "region/b": __version__, "region/head": "older"}
+        assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2
+        if release in {THIRD, FOURTH}:  # the earlier ones do not list the fleet
+            assert {each.release for each in fleet.head.client.fleet("qwen").hosts} == {None}
 
 
 @pytest.mark.extended

@@ -25,3 +25,13 @@ def test_another_node_of_an_engine_is_listed_only_with_a_problem_of_its_own(monk
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
     assert [line.split()[0] for line in lines] == ["first", "full"]
     assert lines[1].endswith("no space left")
+
+
+def test_a_release_is_shown_as_text_and_never_guessed(monkeypatch):
+    facts = {"name": "h", "node": "n", "site": "b", "role": "rollout", "online": True, "source": "report"}
+    said = [{"release": "0.4.0"}, {"release": "older"}, {"release": "\x1b[2J\n"}, {}]  # an older daemon says nothing
+    hosts = [FleetHost(**facts, last_contact_s=1, **each) for each in said]
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
+    lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()
+    assert [line.split()[3] for line in lines] == ["RELEASE", "0.4.0", "older", r"\x1b[2J\n", "?"]

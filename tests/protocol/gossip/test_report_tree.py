@@ -102,6 +102,19 @@ def test_a_released_host_is_sent_no_subscription_and_stays_listed():
     assert [(host.node, host.source) for host in world.tally(1).stragglers] == [(world.nodes[2].id, Source.RECORD)]
 
 
+def test_a_host_that_reports_from_a_new_start_is_not_listed_with_the_release_of_its_old_record():
+    world = start(2)
+    head, host = (each.swarm for each in world.nodes)
+
+    def release(**changes):
+        head.gossip.nodes[host.node] = replace(head.gossip.nodes[host.node], **changes)
+        hosts = head.reports.hosts(STREAM, head.presence.online(), world.clock.now_s)
+        return next(each.release for each in hosts if each.node == host.node)
+
+    assert release(release="0.4.0") == "0.4.0"
+    assert release(incarnation=b"an earlier start", serial=0) is None
+
+
 def test_nothing_is_sent_while_nobody_observes():
     world = start(3, observe=False)
     assert world.report_bytes == 0

@@ -173,6 +173,7 @@ def test_the_largest_transition_of_one_publisher_fits_in_a_frame():
         (NodeRecord, "heads", [["../s", 0, 0, bytes(32)]], "matching regex"),
         (NodeRecord, "membership", bytes(513), "length <= 512"),
         (NodeRecord, "site", "s" * 65, "length <= 64"),
+        (NodeRecord, "release", "9" * 33, "length <= 32"),
         (Opening, "parts", [], "length >= 1"),
         (Opening, "epoch", 2**63, "`int` <= 9223372036854775807"),
         (Opening, "attempt", bytes(17), "length <= 16"),
