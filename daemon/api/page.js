@@ -109,7 +109,7 @@ function showSummary(fleet, status, hosts) {
     engines.some(host => host.engine)
       ? share("Hosts serving it", engines, host => host.engine && !host.behind, "loaded in the engine")
       : fact("Hosts serving it", NONE, "soft", "no gateway reports"),
-    share("Hosts that committed it", online, host => host.lag === 0, "files are complete"),
+    share("Hosts that committed it", online, host => host.lag === 0, "need no further download"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
     fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
   ]);
@@ -153,14 +153,14 @@ function showStages(fleet) {
 
 function showHosts() {
   const words = at("filter").value.toLowerCase().split(" ");
-  const text = host => [host.name, host.node.slice(0, 10), host.site, host.state, host.group].join(" ").toLowerCase();
+  const text = host => [host.name, host.node.slice(0, 10), host.site, host.state, host.group, host.release].join(" ").toLowerCase();
   const found = view.hosts.filter(host => words.every(word => text(host).includes(word)));
   found.sort((a, b) => a.rank - b.rank || b.behind - a.behind);
-  const columns = ["Host", "Site", "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Last seen", "Gateway"];
+  const columns = ["Host", "Site", "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Last seen", "#Release", "Gateway"];
   showTable("fleet", columns, (view.allRows ? found : found.slice(0, FIRST_ROWS)).map(host => [
     make("span", { title: `node ${host.node.slice(0, 10)}` }, host.name), host.site || NONE, span(host.tone, host.state),
     version(host.serving), version(host.committed), ...["download", "rebuild", "load"].map(key => duration(host.seconds[key])),
-    host.last_contact_s < 1 ? "now" : `${duration(host.last_contact_s)} ago`,
+    host.last_contact_s < 1 ? "now" : `${duration(host.last_contact_s)} ago`, host.release ?? NONE,
     host.gateways.map(each => each.url + (each.method && ` (${each.method})`)).join("\n") || NONE,
   ]));
   at("nobody").hidden = found.length > 0 || !view.hosts.length;
@@ -200,7 +200,8 @@ function showNode(node, status, fetching) {
   show(at("local"), [
     fact("State", status.state, { current: "good", error: "bad" }[status.state] ?? "wait",
       status.lag ? `${plural(status.lag, "version")} behind for ${duration(status.lag_s)}` : ""),
-    fact("Committed", version(status.current?.version), "", status.proven ? "verified" : "not verified yet"),
+    fact("Committed", version(status.current?.version), "",
+      status.current?.on_demand ? "files on demand" : status.proven ? "verified" : status.current ? "not verified yet" : ""),
     fact("Role", status.publisher ? "publisher" : "follower"),
     ...(progress ? [fact(`Progress (${progress.stage})`, `${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)}`)] : []),
     ...(error ? [fact("Last error", error.detail, "bad")] : []),
@@ -225,9 +226,10 @@ function showTimelines(lives) {
 
 function showPeers(peers, fleet) {
   const names = new Map(fleet.hosts.map(host => [host.node, host.name]));
-  showTable("links", ["Peer", "Site", "#RTT", "#Connections", "#Up", "#Down"], peers.filter(peer => peer.connected).map(peer => [
+  const columns = ["Peer", "Site", "#RTT", "#Connections", "#Sending", "#Last download"];
+  showTable("links", columns, peers.filter(peer => peer.connected).map(peer => [
     names.get(peer.node) ?? peer.node.slice(0, 10), peer.site, peer.rtt_ms == null ? NONE : `${peer.rtt_ms.toFixed(1)} ms`,
-    peer.lanes, `${bytes(peer.up_bytes_per_s)}/s`, `${bytes(peer.down_bytes_per_s)}/s`,
+    peer.lanes, `${bytes(peer.up_bytes_per_s)}/s`, peer.down_bytes_per_s ? `${bytes(peer.down_bytes_per_s)}/s` : NONE,
   ]));
 }
 

@@ -11,8 +11,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from ..errors.problem import PROBLEM_PREFIX as PROBLEM_PREFIX  # noqa: PLC0414 -- exported from here too
-from ..errors.problem import Problem as Problem  # noqa: PLC0414
+from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -426,8 +425,9 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     connected: bool
     rtt_ms: float | None = None
     up_bytes_per_s: float = 0.0
-    """Measured goodput towards the peer."""
+    """The rate at which chunks are sent to the peer, averaged over the last few seconds."""
     down_bytes_per_s: float = 0.0
+    """The speed of the latest download from the peer, or 0 before the first. It stays while the link is idle."""
     lanes: int = 0
     strikes: int = 0
     heads: list[PeerHead] = []

@@ -88,8 +88,8 @@ class Metrics:
         yield gauge
 
     def _versions(self) -> Iterable[Metric]:
-        version = _gauge("version", "Newest committed version")
-        head = _gauge("head_version", "Newest announced version")
+        version = _gauge("version", "Newest committed version; 0 before the first")
+        head = _gauge("head_version", "Newest announced version; 0 before the first")
         lag = _gauge("lag_versions", "Announced versions that are not committed here")
         lag_s = _gauge("lag_seconds", "Seconds since the oldest uncommitted version was announced")
         proven = _gauge("proven", "1 when the committed version was verified against its signed hashes")

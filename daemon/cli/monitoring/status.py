@@ -26,10 +26,11 @@ _DOUBTS_SHOWN_S = 24 * 3600
 @options.home
 @options.socket
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Show the streams, how far behind they are, and the peers.
+    """Show this node's streams, their lag, and its peers.
 
-    VERSION is the one on this node. PROVEN means that all its bytes matched the publisher's signed hashes. It says
-    'on demand' if the version's files are rebuilt and hashed only when something reads them.
+    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes matched the
+    publisher's signed hashes. It says 'on demand' if the files stay behind until something reads them, as is usual
+    under 'serve'. 'patchswarm peers --help' explains the other table.
     """
     client = client_of(home, socket)
     if watching:
@@ -85,6 +86,8 @@ def status_page(*, as_json: bool, home: Home) -> None:
 def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
     """List the other nodes of the cluster.
 
+    SENDING is the rate at which published chunks go to a peer now; blocks copied from this node's files do not count.
+    LAST DOWNLOAD is the speed of the latest chunks from it, which estimates the link and stays while that is idle.
     CONNS counts data connections. STRIKES counts a peer's recent late, corrupt or missing chunks.
     """
     client = client_of(home, socket)
@@ -108,7 +111,7 @@ def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
 def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socket: Path | None) -> None:
     """Show a stream's versions on this node, newest first.
 
-    With --label, exit code 7 when there is none.
+    With --label, the exit code is 7 if no version has that label.
     """
     from ...client.errors import UnknownVersionError
     from ...config.units import format_size
@@ -179,8 +182,6 @@ def _print_problems(problems: list[str]) -> None:
 
 
 def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None:
-    from ...config.units import format_size
-
     if not peers:
         click.echo("no peers yet; add some with 'patchswarm invite' on the head, and 'patchswarm join' on the new host")
         return
@@ -190,8 +191,7 @@ def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None
             p.site or "-",
             "yes" if p.connected else "no" if p.online else "offline",
             f"{p.rtt_ms:.1f}" if p.rtt_ms is not None else "-",
-            f"{format_size(p.up_bytes_per_s)}/s",
-            f"{format_size(p.down_bytes_per_s)}/s",
+            *wording.rates(p),
             str(p.lanes),
             *([str(p.strikes)] if with_strikes else []),
             ", ".join(f"{head.stream} {head.version}" for head in p.heads) or "-",
@@ -199,4 +199,5 @@ def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None
         for p in sorted(peers, key=lambda peer: (peer.site, peer.node))
     ]
     strikes = ["STRIKES"] if with_strikes else []
-    console.print_columns(("PEER", "SITE", "CONNECTED", "RTT MS", "UP", "DOWN", "CONNS", *strikes, "VERSIONS"), rows)
+    headers = "PEER", "SITE", "CONNECTED", "RTT MS", "SENDING", "LAST DOWNLOAD", "CONNS", *strikes, "VERSIONS"
+    console.print_columns(headers, rows)

@@ -100,7 +100,8 @@ def _streams(streams: Sequence[StreamStatus]) -> Table:
 
 
 def _peers(peers: Sequence[PeerStatus]) -> Table:
-    table = Table("site", "peer", "link", "rtt", "up", "down", "conns", "versions", box=None, header_style="bold")
+    headers = "site", "peer", "link", "rtt", "sending", "last download", "conns", "versions"
+    table = Table(*headers, box=None, header_style="bold")
     ordered = sorted(peers, key=lambda peer: (peer.site, peer.node))
     for site, members in groupby(ordered, key=lambda peer: peer.site):
         for number, p in enumerate(members):
@@ -109,8 +110,7 @@ def _peers(peers: Sequence[PeerStatus]) -> Table:
                 p.node[:10],
                 Text("up", style="green") if p.connected else Text("-", style="dim"),
                 f"{p.rtt_ms:.1f} ms" if p.rtt_ms is not None else "-",
-                f"{format_size(p.up_bytes_per_s)}/s",
-                f"{format_size(p.down_bytes_per_s)}/s",
+                *wording.rates(p),
                 str(p.lanes),
                 ", ".join(f"{head.stream} {head.version}" for head in p.heads) or "-",
             )

@@ -1,4 +1,4 @@
-"""Describe a stream's files in the same words for `status` and for its live screen."""
+"""Describe streams and peers in the same words for `status` and for its live screen."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ...config.units import format_size
 from .. import console
 
 if TYPE_CHECKING:
-    from ...client.schemas import StreamFiles, StreamStatus
+    from ...client.schemas import PeerStatus, StreamFiles, StreamStatus
 
 
 def proven(stream: StreamStatus) -> str:
@@ -16,6 +16,14 @@ def proven(stream: StreamStatus) -> str:
     if stream.current is None:
         return "-"
     return "on demand" if stream.current.on_demand else "yes" if stream.proven else "not yet"
+
+
+def rates(peer: PeerStatus) -> tuple[str, str]:
+    """Return a peer's cells in the columns SENDING and LAST DOWNLOAD; "-" where nothing was measured."""
+    return (
+        f"{format_size(peer.up_bytes_per_s)}/s" if peer.connected else "-",
+        f"{format_size(peer.down_bytes_per_s)}/s" if peer.down_bytes_per_s else "-",
+    )
 
 
 def files(state: StreamFiles) -> str:

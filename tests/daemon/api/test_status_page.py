@@ -7,6 +7,7 @@ from daemon.single import head_of, member_of
 from support.browser import CHROMIUM, tab_of_chromium
 from support.streams import model, write_tree
 
+from patchswarm import __version__
 from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
 
 STREAM = "qwen"
@@ -50,7 +51,7 @@ async def publish(head, root, step):
 def fleet_of(count):
     """Return a fleet at version 42 in which some hosts lag, fail or are offline."""
     rng, sites = random.Random(1), ["ap-south/c", "eu-north/a", "eu-west/b", "us-east/a", "us-west/d"]
-    common = {"source": "report", "epoch": 1, "last_contact_s": 2.4}
+    common = {"source": "report", "epoch": 1, "last_contact_s": 2.4, "release": "0.4.0"}
     head = {"name": "trainer-0", "node": "0" * 64, "site": sites[3], "role": "publisher", "online": True}
     hosts = [FleetHost(**head, **common, committed=42, lag=0, seconds={"publish": 3.1})]
     for n in range(count):
@@ -105,6 +106,8 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         await tab.until("['groups', 'links', 'lives'].every(id => document.querySelector(`#${id} td`))")
         await check_layout(tab, tmp_path / "real")
         assert [row[1:5] for row in await tab.run(CELLS.format("fleet"))] == [[site, "1 behind, loading", "v1", "v2"]]
+        assert (await tab.run(CELLS.format("fleet")))[0][9] == __version__
+        assert (await tab.run(CELLS.format("links")))[0][5] == "\N{EN DASH}"  # the head has downloaded nothing
         assert "Rebuild" in await tab.run("document.querySelector('#stages').innerText")
         assert tab.complaints == []
 

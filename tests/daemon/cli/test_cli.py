@@ -225,9 +225,9 @@ def test_status_shows_streams_errors_and_peers(run, fake):
         "tiny    waiting   -        -       0        -       -",
         "qwen: last error: no peer had chunk 4",
         "",
-        "PEER        SITE       CONNECTED  RTT MS  UP     DOWN       CONNS  VERSIONS",
-        "ffffffffff  -          no         -       0 B/s  0 B/s      0      -",
-        "eeeeeeeeee  eu-west/b  yes        81.2    0 B/s  2.5 MiB/s  3      qwen 9",
+        "PEER        SITE       CONNECTED  RTT MS  SENDING  LAST DOWNLOAD  CONNS  VERSIONS",
+        "ffffffffff  -          no         -       -        -              0      -",
+        "eeeeeeeeee  eu-west/b  yes        81.2    0 B/s    2.5 MiB/s      3      qwen 9",
     ]
 
 

@@ -1,9 +1,11 @@
 """`status --watch`: what is drawn, and that it goes on until interrupted."""
 
 import json
+import re
 
 import click
 import pytest
+from daemon.cli.fakes import PEER
 from rich.console import Console
 
 from patchswarm.daemon.cli.monitoring.status_screen import _pictures, picture, watch
@@ -74,6 +76,15 @@ def test_streams_their_progress_and_peers_by_site_are_drawn():
     assert text.count("eu/b") == 1
     assert "qwen 9" in text
     assert "no streams yet" in drawn(picture([], [], []))
+
+
+def test_a_speed_that_was_never_measured_is_not_shown():
+    lines = drawn(picture([], [PEERS[0], PEER], [])).splitlines()[-3:]
+    assert [re.split(r"\s{2,}", line.strip())[4:6] for line in lines] == [
+        ["sending", "last download"],
+        ["0 B/s", "2.5 MiB/s"],
+        ["0 B/s", "-"],
+    ]
 
 
 def test_it_goes_on_line_by_line_where_there_is_no_terminal(capsys):
