@@ -16,6 +16,7 @@ from ... import __version__
 from ..errors import DaemonError, Exit, reason, table
 from ..runtime.descriptors import raise_open_file_limit
 from ..runtime.signals import unwinding
+from . import sections
 from .cluster import backup, keys, setup, streams
 from .cluster.control import control
 from .cluster.vouch import vouch
@@ -34,7 +35,7 @@ from .weights.watch import watch
 from .weights.write_deltas import write_deltas
 
 
-class _Commands(click.Group):
+class _Commands(sections.Group):
     """Turns what commands raise into one line on standard error and an exit code of the table."""
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -73,6 +74,16 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
 
 @click.group(
     cls=_Commands,
+    example="""
+        # On the head, next to the trainer:
+        patchswarm init --site a --listen 10.0.0.1:7340
+        patchswarm daemon &
+        patchswarm publish CHECKPOINT --stream qwen
+        patchswarm invite  # prints TOKEN
+        patchswarm route --stream qwen
+        # On a rollout host:
+        patchswarm serve --join TOKEN --site b --stream qwen --engine vllm
+    """,
     context_settings={
         "auto_envvar_prefix": ENVIRONMENT_PREFIX,
         "help_option_names": ["-h", "--help"],
@@ -85,47 +96,27 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
 def main() -> None:
     """Carry a trainer's new weights to every rollout host, exactly, in seconds.
 
-    Every option can also be set in the environment: PATCHSWARM_<COMMAND>_<OPTION>.
+    'patchswarm COMMAND --help' explains a command. Every option can also be set in the environment, as
+    PATCHSWARM_<COMMAND>_<OPTION>.
     """
 
 
-for _command in (
-    setup.init,
-    setup.invite,
-    setup.join,
-    setup.leave,
-    setup.daemon,
-    serve,
-    check,
-    backup.backup,
-    backup.restore,
-    keys.revoke,
-    keys.issuer,
-    keys.publisher,
-    control,
-    vouch,
-    publish.publish,
-    watch,
-    train,
-    pull.pull,
-    rollback.rollback,
-    rollback.pin,
-    rollback.unpin,
-    streams.stream,
-    status.status,
-    status.status_page,
+main.add_section("Get started, in this order", check, setup.init, setup.daemon, setup.invite, serve, route)
+main.add_section("Publish weights", publish.publish, watch, train, rollback.rollback, rollback.pin, rollback.unpin)
+main.add_section(
+    "See what happens",
     fleet.fleet,
     fleet.wait,
-    status.versions,
-    verify.verify,
+    status.status,
+    status.status_page,
     status.peers,
+    status.versions,
     inspect.inspect,
-    gateway,
-    route,
-    write_deltas,
-    compile_kernels,
-    completion,
-):
-    main.add_command(_command)
+    verify.verify,
+)
+main.add_section("Use the weights without 'serve'", setup.join, gateway, pull.pull, write_deltas)
+main.add_section("Maintain the cluster", streams.stream, setup.leave, backup.backup, backup.restore)
+main.add_section("Manage keys and rights", keys.revoke, keys.issuer, keys.publisher, control, vouch)
+main.add_section("Complete the installation", compile_kernels, completion)
 name_environment_variables(main)
 require_utf8(main)

@@ -23,11 +23,11 @@ _NATIVE: Final = "native"
     "targets",
     multiple=True,
     type=click.Choice([*TARGETS, _NATIVE]),
-    help="Compile only for this CPU family; repeatable. 'native' is exactly this CPU model. Default: all families.",
+    help="Compile only for this CPU family; repeatable. 'native' is exactly this CPU model.  [default: all families]",
 )
 @options.json
 def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
-    """Compile all kernels, so that no daemon or engine has to wait for one.
+    """Compile the CPU kernels now, instead of at their first use.
 
     Run it after installing or in an image build. It takes two CPU minutes per target, spread over the cores. A daemon
     loads the fastest variant that its CPU supports. The code goes to NUMBA_CACHE_DIR if that is set, otherwise into the

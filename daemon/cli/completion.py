@@ -13,19 +13,19 @@ _NAME: Final = "patchswarm"
 
 @click.command(
     epilog="""\b
-Where a shell looks for it:
-  bash  patchswarm completion bash > ~/.local/share/bash-completion/completions/patchswarm
-  zsh   patchswarm completion zsh > "${fpath[1]}/_patchswarm"
-  fish  patchswarm completion fish > ~/.config/fish/completions/patchswarm.fish
+Save it where your shell looks for it:
+  patchswarm completion bash > ~/.local/share/bash-completion/completions/patchswarm
+  patchswarm completion zsh > "${fpath[1]}/_patchswarm"
+  patchswarm completion fish > ~/.config/fish/completions/patchswarm.fish
 """
 )
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @options.json
 @click.pass_context
 def completion(ctx: click.Context, *, shell: str, as_json: bool) -> None:
-    """Print the script that completes this command in SHELL.
+    """Print the script for tab completion in bash, zsh or fish.
 
-    Streams, versions, labels and nodes come from the daemon of the home, when it answers at once.
+    While the daemon runs, streams, versions, labels and nodes are completed too.
     """
     from click.shell_completion import get_completion_class
 

@@ -180,21 +180,23 @@ slot_dir = click.option(
     "--slot-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Directory for checkpoints. A host that rebuilds a large model at each step should use /dev/shm/NAME.  "
+    help="Directory for this node's copies of the weights. Use /dev/shm/NAME if a large model's files are rebuilt at "
+    "each step.  "
     "[default: 'slots' in the home]",
 )
 rebuild = click.option(
     "--rebuild",
     type=Quantity("when", _rebuild),
-    help="When the files are updated: 'each-step', or 'on-demand', which keeps one slot and writes it only for a "
-    "reader.  [default: each-step; for 'serve', on-demand if the slots are on disk and the engine has the plugin]",
+    help="When a version's files are written. each-step: at once. on-demand: the host keeps one copy, which stays "
+    "behind until something reads it.  "
+    "[default: each-step; for 'serve', on-demand if --slot-dir is on disk and the engine has the plugin]",
 )
 model_size = click.option(
     "--model-size",
     "model_bytes",
     metavar="SIZE",
     callback=size,
-    help="Checkpoint size, for example 500GB. Checks that it fits, and selects one slot if two do not.",
+    help="Checkpoint size, for example 500GB. Checks that it fits, and keeps one copy if two do not.",
 )
 status_page = click.option(
     "--status-page",
@@ -207,7 +209,7 @@ staging = click.option(
     show_envvar=True,
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Directory for temporary files that the daemon reads.  [default: beside the slots]",
+    help="Directory for temporary files that the daemon reads.  [default: beside the weights]",
 )
 json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 stream = click.option(
@@ -216,5 +218,5 @@ stream = click.option(
     metavar="NAME",
     callback=stream_argument,
     shell_complete=completers.streams,
-    help="Stream name.",
+    help="The stream: the name under which a model's versions are published.",
 )

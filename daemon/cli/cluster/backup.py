@@ -18,9 +18,10 @@ from .. import console, options
 @options.home
 @options.json
 def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
-    """Save this node's keys, configuration, signed records and watcher state.
+    """Save this node's keys, configuration and state.
 
-    FILE is a .tar.gz archive with private keys and no weights; '-' is standard output. The daemon may be running.
+    FILE is a .tar.gz archive with private keys, signed records and the state of 'watch', but no weights; '-' is
+    standard output. The daemon may be running.
     """
     from ...admin import backup as backups
 

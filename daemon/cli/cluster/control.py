@@ -29,7 +29,7 @@ def control() -> None:
 @options.home
 @options.socket
 def list_controllers(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """List the nodes that have the right, as this node knows them."""
+    """List the nodes that may pause and abort generation."""
     found = client_of(home, socket)._controllers()  # noqa: SLF001
     if as_json:
         console.print_json(found)
@@ -43,7 +43,7 @@ def list_controllers(*, as_json: bool, home: Home, socket: Path | None) -> None:
 @options.home
 @options.socket
 def grant(*, node: str, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Let the routers and programs on NODE make control calls.
+    """Let routers and programs on NODE pause and abort generation.
 
     NODE is a node ID, or 8 or more of its leading digits. Run this on the head or another issuer, with its daemon.
     """

@@ -10,12 +10,19 @@ import click
 
 from ...config.home import Home
 from ...errors import BadInputError
-from .. import completers, console, options
+from .. import completers, console, options, sections
 from . import keys
 
 if TYPE_CHECKING:
     from ...config.schema import Config
 
+_site = click.option(
+    "--site",
+    required=True,
+    metavar="NAME",
+    callback=options.site,
+    help="This node's location, such as us-east/provider-a. Nodes on one local network should share it.",
+)
 _socket = click.option(
     "--socket",
     metavar="PATH",
@@ -24,11 +31,16 @@ _socket = click.option(
 )
 
 
-@click.command()
-@options.home
-@click.option(
-    "--site", required=True, callback=options.site, help="This node's location, for example us-east/provider-a."
+@click.command(
+    cls=sections.Command,
+    example="patchswarm init --site us-east/a --listen 10.0.0.1:7340",
+    sections={
+        "Common options": "--site --listen --advertise --status-page",
+        "Storage": "--slot-dir --model-size --ca-dir",
+    },
 )
+@options.home
+@_site
 @click.option(
     "--listen",
     required=True,
@@ -84,7 +96,15 @@ def init(
     _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm join TOKEN --site eu-west/b",
+    sections={
+        "Common options": "--site --status-page",
+        "Storage": "--slot-dir --rebuild --model-size",
+        "Network": "--listen --advertise --address --proxy --no-proxy",
+    },
+)
 @click.argument("token", envvar=f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN")
 @click.option(
     "--address",
@@ -94,9 +114,7 @@ def init(
     help="Enroll at this address first: a head that has moved, or another issuer; repeatable.",
 )
 @options.home
-@click.option(
-    "--site", required=True, callback=options.site, help="This node's location, for example eu-west/provider-b."
-)
+@_site
 @click.option(
     "--listen",
     type=options.LISTEN,
@@ -110,7 +128,7 @@ def init(
     metavar="HOST:PORT",
     callback=options.addresses,
     help="Address that peers dial; repeatable.  "
-    "[default: the listen address, or for every interface the one that reaches the head]",
+    "[default: the listen address, or the local address that reaches the head]",
 )
 @click.option(
     "--proxy",
@@ -134,7 +152,8 @@ def init(
 def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
     """Enroll this host in a cluster.
 
-    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input.
+    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input. Then run 'patchswarm daemon'.
+    'patchswarm serve' does both by itself.
     """
     _introduce(home, *enroll(read_token(token), home, quiet=as_json, **given), as_json=as_json)
 
@@ -252,13 +271,16 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
 @click.command()
 @options.home
 @click.option("--ttl", "ttl_s", default="24h", type=options.POSITIVE_DURATION, help="How long the token is valid.")
-@click.option("--uses", default=1, type=click.IntRange(1, 100_000), help="How many nodes may join with it.")
+@click.option(
+    "--uses", default=1, type=click.IntRange(1, 100_000), metavar="N", help="How many nodes may join with it."
+)
 @click.option(
     "--publish",
     metavar="STREAM",
     callback=lambda context, option, name: name if name is None else options.stream_argument(context, option, name),
     shell_complete=completers.streams,
-    help="Let the nodes publish this stream until the token is withdrawn. The defaults become 90d and 10000 uses.",
+    help="Let the nodes publish this stream until the token is withdrawn. --ttl is then 90d and --uses 10000, unless "
+    "they are given.",
 )
 @click.option("--list", "listing", is_flag=True, help="Show the invites instead of making one.")
 @click.option("--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite, by ID or token.")
@@ -363,7 +385,11 @@ def _withdraw(home: Home, text: str) -> str:
 @click.command()
 @options.home
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--force", is_flag=True, help="Leave despite leases, a head's keys, or the only copy of a version.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Leave even if the weights are in use, this is the head, or it has the only copy of a version.",
+)
 @options.json
 def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     """Remove this host from the cluster.
@@ -398,10 +424,18 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
 )
 @click.option(
-    "--base", "bases", multiple=True, metavar="STREAM=DIR", callback=_bases, help="Set stream.NAME.base; repeatable."
+    "--base",
+    "bases",
+    multiple=True,
+    metavar="STREAM=DIR",
+    callback=_bases,
+    help="A local folder with a stream's base model, which saves most of the first transfer; repeatable.",
 )
 def daemon(*, home: Home, as_json: bool, bases: dict[str, Path]) -> None:
-    """Run this node until SIGTERM or SIGINT."""
+    """Run this node's daemon, which sends and receives the weights.
+
+    It runs until SIGTERM or Ctrl-C. 'serve' and 'train' start one by themselves.
+    """
     from ...node.main import run
 
     run(home, log_format="json" if as_json else None, bases=bases)

@@ -32,7 +32,7 @@ def stream() -> None:
 @options.home
 @options.socket
 def list_streams(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """List all streams of the cluster, followed by this node or not."""
+    """List the cluster's streams, and which this node follows."""
     found = client_of(home, socket).cluster_streams()
     if as_json:
         console.print_json(found)
@@ -116,7 +116,7 @@ def _caught_up(client: Client) -> ClusterStreams:
 @options.home
 @options.socket
 def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's slots, chunks and pins of a stream that it no longer follows."""
+    """Delete this node's data of a stream that it no longer follows."""
     client = client_of(home, socket)
     console.confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
     client.free_stream(name, force=force)

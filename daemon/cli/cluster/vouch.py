@@ -23,7 +23,11 @@ _witness = click.argument("witness", shell_complete=completers.nodes)
 
 @click.group()
 def vouch() -> None:
-    """Choose the hosts whose delta checks spare all others theirs."""
+    """Trust some hosts' delta checks, so that others skip theirs.
+
+    An engine checks its first deltas against a full reload. Once a trusted host, a witness, has passed that check,
+    engines of the same kind skip it.
+    """
 
 
 @vouch.command("list")
@@ -31,7 +35,7 @@ def vouch() -> None:
 @options.home
 @options.socket
 def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """List the results for which an issuer vouches, and this node's witnesses."""
+    """List the trusted results, and this node's witnesses."""
     from ...client.fleet import vouches_call
 
     found = client_of(home, socket)._ask(vouches_call())  # noqa: SLF001
@@ -52,7 +56,7 @@ def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
 @options.home
 @options.socket
 def grant(*, witness: str, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Vouch for the delta checks of WITNESS, now and in future.
+    """Trust the delta checks of WITNESS, now and in future.
 
     WITNESS is a node ID, 8 or more of its leading digits, or a join token or its invite's ID, which stands for every
     host that joins with it; '-' reads a token from standard input.

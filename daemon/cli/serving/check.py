@@ -19,7 +19,7 @@ _WORK_DIR: Final = "/var/tmp"  # noqa: S108 -- it gets a private folder, and /tm
 
 @click.command(
     cls=type(serve),
-    short_help="Test weight updates on your own engine, model and GPUs.",
+    example="patchswarm check Qwen/Qwen3-8B --engine vllm -- --max-model-len 4096",
     params=[copy.copy(each) for each in serve.params if each.name in {"engine", "engine_env", "start_timeout_s"}],
 )
 @click.argument("model", type=click.Path(readable=False))

@@ -10,15 +10,25 @@ import click
 from ...config.home import Home
 from ...config.units import parse_address
 from ...errors import BadInputError
-from .. import options
+from .. import options, sections
 from ..connect import config_of, require_here, socket_of
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm route --stream qwen --listen 127.0.0.1:8100",
+    sections={
+        "Common options": "--stream --listen --max-lag",
+        "Balancing and retries": "--balance --session-header --retry-buffer --retry-memory",
+        "Limits": "--max-connections --read-timeout --grace",
+        "Access": "--control-from --ca-file --tls-cert --tls-key",
+        "Your own HAProxy": "--haproxy-socket --print-config",
+    },
+)
 @options.stream
-@click.option("--listen", type=options.LISTEN, default="127.0.0.1:8100", help="The endpoint's address.")
+@click.option("--listen", type=options.LISTEN, default="127.0.0.1:8100", help="Where clients send their requests.")
 @click.option(
     "--max-lag",
     type=click.IntRange(min=0),
@@ -30,11 +40,20 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
     "--balance",
     type=click.Choice(["load", "leastconn", "roundrobin"]),
     default="load",
-    help="With load, requests wait in the router while every engine is full. leastconn sends them on at once.",
+    help="load: requests wait in the router while every engine is full. The others send them on at once.",
 )
-@click.option("--session-header", default="X-Session-Id", metavar="NAME", help="Equal values stay on one gateway.")
 @click.option(
-    "--retry-buffer", "retry_buffer_bytes", type=options.SIZE, default="1MiB", help="Largest retried request."
+    "--session-header",
+    default="X-Session-Id",
+    metavar="NAME",
+    help="Requests with the same value in this header go to the same gateway.",
+)
+@click.option(
+    "--retry-buffer",
+    "retry_buffer_bytes",
+    type=options.SIZE,
+    default="1MiB",
+    help="The largest request that can be retried.",
 )
 @click.option(
     "--retry-memory",
@@ -58,11 +77,11 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
     "--control-from",
     multiple=True,
     metavar="NETWORK",
-    help="Take pause, abort and update calls only from this IP address or network; repeatable. Default: from all.",
+    help="Take pause, abort and update calls only from this IP address or network; repeatable.  [default: from all]",
 )
 @click.option("--ca-file", type=_FILE, help="CA of the gateways' certificates. Gateways without TLS are then left out.")
 @click.option("--tls-cert", type=_FILE, help="PEM certificate chain: serve the endpoint over TLS.")
-@click.option("--tls-key", type=_FILE, help="Its key, if that is a separate file.")
+@click.option("--tls-key", type=_FILE, help="The certificate's key, if that is a separate file.")
 @click.option(
     "--haproxy-socket",
     type=click.Path(resolve_path=True, path_type=Path),
@@ -84,9 +103,9 @@ def route(
     as_json: bool,
     **settings: Any,
 ) -> None:
-    """Serve all of a stream's gateways at one address, through HAProxy.
+    """Serve all of a stream's engines at one address.
 
-    Keeps HAProxy's server list equal to the gateways that are ready and fresh enough. A request that meets a lagging
+    Runs HAProxy, and sends requests to the gateways that are ready and fresh enough. A request that meets a lagging
     or dead host is retried on another. A gateway that cannot be dialed is reached through a tunnel that its host opens.
     """
     import asyncio

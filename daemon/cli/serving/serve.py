@@ -15,9 +15,9 @@ from ...config.home import Home
 from ...config.units import parse_address
 from ...errors import BadInputError, HomeError, InUseError, RefusedError
 from ...runtime.home_holder import ElsewhereError
-from .. import connect, console, options
+from .. import connect, console, options, sections
 from ..cluster import setup
-from .gateway import gateway, section_of
+from .gateway import ACCESS, REQUESTS, TIME_LIMITS, UPDATES, gateway, section_of
 
 if TYPE_CHECKING:
     from ...config.schema import Config
@@ -55,7 +55,7 @@ _GATEWAY: Final = _borrowed(
 )
 
 
-class _Serve(click.Command):
+class _Serve(sections.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Say where an option that `serve` does not know may belong."""
         try:
@@ -64,14 +64,30 @@ class _Serve(click.Command):
             raise click.UsageError(f"{error.format_message()} The engine's own options go after '--'.", ctx) from None
 
 
-@click.command(cls=_Serve)
+@click.command(
+    cls=_Serve,
+    example="""
+        patchswarm serve --join TOKEN --site eu-west/b --stream qwen \\
+            --engine vllm -- --tensor-parallel-size 4
+    """,
+    sections={
+        "Common options": "--stream --engine --engine-env --join --site --base --gateway-listen",
+        "The engine": "--lora --engine-port --group-port --max-starts",
+        "Storage and status page (only when joining)": "--slot-dir --rebuild --model-size --status-page",
+        "Network (only when joining)": "--listen --advertise --address --proxy --no-proxy",
+        "Updates": UPDATES,
+        "Requests": REQUESTS,
+        "Access to the gateway": f"--gateway-advertise {ACCESS}",
+        "Time limits": f"--start-timeout {TIME_LIMITS}",
+    },
+)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ENGINE_ARGUMENTS]...")
 @click.option(
     "--join",
     "token",
     envvar=[f"{options.ENVIRONMENT_PREFIX}_SERVE_JOIN", f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"],
     metavar="TOKEN",
-    help="Join with this token unless the home has joined; '-' reads it from standard input.  "
+    help="The token from 'patchswarm invite', needed with --site the first time; '-' reads standard input.  "
     "[default: $PATCHSWARM_JOIN_TOKEN]",
 )
 @options.stream
@@ -83,7 +99,11 @@ class _Serve(click.Command):
     help="The virtual or conda environment that has the engine.  [default: the engine on PATH]",
 )
 @click.option(
-    "--engine-port", type=click.IntRange(0, 65535), default=0, help="The engine's own port on loopback; 0 for any."
+    "--engine-port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    metavar="PORT",
+    help="The engine's own port on loopback; 0 for any.",
 )
 @click.option(
     "--base",
@@ -103,14 +123,14 @@ class _Serve(click.Command):
     default=5,
     type=click.IntRange(min=1),
     metavar="N",
-    help="Exit after N failed starts in a row that are not a version's fault.",
+    help="Exit after N failed starts in a row. A start that fails because of a bad version does not count.",
 )
 @click.option(
     "--gateway-listen",
     default="127.0.0.1:9000",
     type=options.LISTEN,
     metavar="HOST:PORT",
-    help="The gateway's address. 'patchswarm route' also reaches one on loopback, through the daemons.",
+    help="Where the gateway takes requests. 'patchswarm route' reaches it through the daemons, even on loopback.",
 )
 @click.option(
     "--group-port",
@@ -140,12 +160,12 @@ def serve(
     as_json: bool,
     **given: Any,
 ) -> None:
-    """Run a whole rollout host: the daemon, an engine and its gateway.
+    """Run a rollout host: a daemon, an engine and its gateway.
 
-    Joins unless the home has joined, starts the engine on the stream's current version, and restarts it when it dies or
-    needs a new config or tokenizer. Arguments after '--' go to the engine, whose output goes to standard output. For an
-    engine on several nodes, run this on each, with the engine's --nnodes and --node-rank. The options from --address to
-    --model-size are those of 'join', and the rest are the gateway's.
+    Joins the cluster the first time, starts the engine on the stream's latest version, and applies each new version to
+    it. Restarts the engine when it dies or needs a new config or tokenizer. Arguments after '--' go to the engine,
+    whose output goes to standard output. For an engine on several nodes, run this on each, with the engine's --nnodes
+    and --node-rank.
     """
     from ...config.schema import Config, Gateway
     from ...gateway.main import configured

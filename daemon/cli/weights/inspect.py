@@ -52,19 +52,21 @@ def _stream_argument(ctx: click.Context, parameter: click.Parameter, value: str 
     metavar="NAME",
     callback=_stream_argument,
     shell_complete=completers.streams,
-    help="Versions of this stream that are held here.",
+    help="Compare versions of this stream that this node holds.",
 )
 @click.option(
     "--version",
     "numbers",
+    metavar="N",
     multiple=True,
     type=click.IntRange(0, 2**63 - 1),
     shell_complete=completers.versions,
-    help="Which one, compared with the one before. Repeat it for more.  [default: the newest here]",
+    help="The version to compare with the one before; repeatable.  [default: the newest here]",
 )
 @click.option(
     "--from",
     "start",
+    metavar="N",
     type=click.IntRange(0, 2**63 - 1),
     shell_complete=completers.versions,
     help="Compare with this version instead of the one before.",
@@ -91,9 +93,9 @@ def inspect(
 ) -> None:
     """Show how much changes from one version to the next.
 
-    Changed share overall, by dtype, by group of tensors and by exponent, how far values moved in ULP order, the size of
-    the patch, and how much of the size bound it reaches. Give --dirs, or --stream. The newer version must be in a
-    slot. The older one is rebuilt in a temporary folder if it is not.
+    Shows the share of changed values (overall, by dtype, by group of tensors and by exponent), how many ULPs they
+    moved, and the patch's size next to the size bound. Give --dirs or --stream. This node must have the files of the
+    newer version. The older one is rebuilt in a temporary folder if necessary.
     """
     if bool(directories) == (stream is not None):
         raise click.UsageError("give either --dirs OLD NEW or --stream NAME")
@@ -123,12 +125,15 @@ def inspect(
 def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | None) -> Iterator[list[Pair]]:
     """The versions to compare, under leases until the end. Raises UnknownVersionError for one that is not held here."""
     from ...client.errors import UnknownVersionError
+    from ...client.reading import require_published
 
     known = client.versions(stream)
     held = [version.version for version in known if version.path or version.on_demand]
     steps = [(_before(known, number) if start is None else start, number) for number in sorted(numbers or held[:1])]
     gone = {old for old, _ in steps if old not in held} & {version.version for version in known}
     if not steps or any(old == new or not (old in gone or old in held) or new not in held for old, new in steps):
+        for number in (*numbers, start):
+            require_published(stream, number, [version.version for version in known])
         raise _not_held(stream, held, steps)
     wanted = sorted({number for step in steps for number in step if number in held})
     if any(each.on_demand and each.version in wanted for each in known) and len(wanted) > client.node().slots:

@@ -8,15 +8,26 @@ from pathlib import Path
 import click
 
 from ...config.home import Home
-from .. import console, options
+from .. import console, options, sections
 from ..connect import client_of
 from . import publish_options
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm publish out/checkpoint-100 --stream qwen --weights-only",
+    sections={
+        "Common options": "--stream --label --version --quiet",
+        "Which files": "--weights-only --exclude --allow-incomplete",
+        "Conversion": "--dtype --keep --quantize-like",
+        "Special cases": "--base --slime-delta --no-stream --staging",
+    },
+)
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @options.stream
-@click.option("--version", "number", type=click.IntRange(0, 2**63 - 1), help="Version number.  [default: the next]")
+@click.option(
+    "--version", "number", type=click.IntRange(0, 2**63 - 1), metavar="N", help="Version number.  [default: the next]"
+)
 @click.option("--label", default="", help="Free text for the version, such as the training step.")
 @click.option("--base", is_flag=True, help="Only register the version: the hosts already have these files.")
 @click.option("--slime-delta", is_flag=True, help="DIR is a slime delta: apply it to the latest version.")

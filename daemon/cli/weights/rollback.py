@@ -28,7 +28,7 @@ _VERSION: dict[str, Any] = {
 @options.home
 @options.socket
 def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Publish a retained version's files as a new version.
+    """Publish an earlier version's files as a new version.
 
     Run it on the head. Stop the trainer first, or its next step replaces the rollback.
     """
@@ -49,7 +49,7 @@ def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, soc
 @options.home
 @options.socket
 def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Keep a version on this node beyond retention.
+    """Keep a version on this node until it is unpinned.
 
     A pin is a full copy in the home. Pin on the head to be able to roll back to it.
     """

@@ -10,7 +10,7 @@ import click
 
 from ...config.home import Home
 from ...errors import BadInputError, HomeError, InUseError, UnreachableError
-from .. import options
+from .. import options, sections
 from ..cluster import setup
 
 _PORTS: Final = range(20_000, 29_000)
@@ -18,7 +18,11 @@ _PORTS: Final = range(20_000, 29_000)
 _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
+@click.command(
+    cls=sections.Command,
+    example="patchswarm train -- torchrun --nproc-per-node 8 trainer.py",
+    context_settings={"allow_interspersed_args": False},
+)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
     "--dir",
@@ -61,9 +65,9 @@ def train(
     linger_s: float,
     as_json: bool,
 ) -> None:
-    """Run a trainer on this node, with a daemon to publish through.
+    """Run a trainer that publishes from a node other than the head.
 
-    Joins with the token in $PATCHSWARM_JOIN_TOKEN, from 'patchswarm invite --publish STREAM'. The daemon runs until
+    Joins with the token in $PATCHSWARM_JOIN_TOKEN, from 'patchswarm invite --publish STREAM', and runs a daemon until
     COMMAND has ended and its last version has left the node. The exit code is that of COMMAND.
     """
     import asyncio

@@ -29,9 +29,9 @@ _LOOK_S: Final = 0.2
 @options.home
 @options.socket
 def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Verify a stream's local checkpoints against their signed hashes.
+    """Verify this node's files against their signed hashes.
 
-    On a node that rebuilds on demand, it checks the files as they are, and does not bring them forward.
+    On a node that rebuilds on demand, it checks the older version that the files hold, without updating them.
     """
     from ...errors import DamagedError
 

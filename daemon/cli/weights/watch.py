@@ -10,7 +10,7 @@ import click
 
 from ...config.home import Home
 from ...errors import BadInputError
-from .. import console, options
+from .. import console, options, sections
 from ..connect import socket_of
 from . import publish_options
 
@@ -18,7 +18,18 @@ if TYPE_CHECKING:
     from ...trainer.watch.watcher import Event
 
 
-@click.command("watch")
+@click.command(
+    "watch",
+    cls=sections.Command,
+    example="patchswarm watch out --stream qwen --match 'checkpoint-*'",
+    sections={
+        "Common options": "--stream --match --label --newest",
+        "When a folder is finished": "--finished --marker --settle --poll --acknowledge",
+        "Which files": "--weights-only --exclude --side-files --allow-incomplete",
+        "Conversion": "--dtype --keep --quantize-like",
+        "Working directories": "--state --staging",
+    },
+)
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @options.stream
 @click.option("--match", default="*", metavar="GLOB", help="Which folders in DIR are checkpoints, such as 'step_*'.")
@@ -26,7 +37,8 @@ if TYPE_CHECKING:
     "--finished",
     type=click.Choice(["auto", "marker", "index", "settled"]),
     default="auto",
-    help="When a complete folder counts as finished. 'auto': it has the marker, or it has settled.",
+    help="When a complete folder counts as finished. marker: it has the --marker file. index: it has its index file. "
+    "settled: it has not changed for --settle. auto: marker or settled.",
 )
 @click.option(
     "--marker",
@@ -44,7 +56,9 @@ if TYPE_CHECKING:
 )
 @click.option("--poll", "poll_s", default="2s", metavar="DURATION", callback=options.seconds, help="Polling interval.")
 @click.option("--newest", "newest_only", is_flag=True, help="Skip folders when a newer one is ready.")
-@click.option("--label", default="{name}", metavar="TEXT", help="Label of the versions; {name} and {step} are filled.")
+@click.option(
+    "--label", default="{name}", metavar="TEXT", help="Label of the versions; {name} and {step} are filled in."
+)
 @click.option(
     "--exclude",
     multiple=True,
@@ -88,9 +102,10 @@ def watch(
     socket: Path | None,
     **given: Any,
 ) -> None:
-    """Publish each finished checkpoint folder in DIR once, oldest first.
+    """Publish each new checkpoint that appears in a directory.
 
-    Prints one line per event. Exits with 0 on SIGTERM or Ctrl-C; an interrupted publish is repeated at the next start.
+    Each finished folder in DIR is published once, oldest first. Prints one line per event. Exits with 0 on SIGTERM or
+    Ctrl-C; an interrupted publish is repeated at the next start.
     """
     from ...trainer.file_filter import DEFAULT_EXCLUDES
     from ...trainer.watch.watcher import Options, run

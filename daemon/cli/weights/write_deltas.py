@@ -90,9 +90,9 @@ def write_deltas(
     home: Home,
     socket: Path | None,
 ) -> None:
-    """Export each new version to DIR in slime's format, for engines that use /pull_weights.
+    """Export each new version to a directory in slime's format.
 
-    Exits with 0 on SIGTERM or Ctrl-C, and resumes at the next start.
+    This is for engines that use /pull_weights. Exits with 0 on SIGTERM or Ctrl-C, and resumes at the next start.
     """
     from ...client.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
     from ...trainer.slime.exporter import Exporter, Options
