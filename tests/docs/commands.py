@@ -17,8 +17,8 @@ from patchswarm.daemon.compat.aliases import ALIASES
 
 from .markdown import ROOT
 
-FOREIGN = {"cat", "cp", "export", "hf", "install", "ln", "modprobe", "python", "python3", "sed", "sysctl", "systemctl"}
-FOREIGN |= {"cd", "echo", "jobs", "kill", "sleep", "source", "trap", "vllm"}
+FOREIGN = {"cat", "cp", "export", "hf", "install", "ln", "modprobe", "python", "python3", "sysctl", "systemctl"}
+FOREIGN |= {"cd", "jobs", "kill", "sleep", "source", "trap", "vllm"}
 """Programs whose own options are not looked at."""
 
 
@@ -36,6 +36,7 @@ def lines_of(text):
 
 def commands_of(line):
     """The commands in a line, each as its words: pipes, lists and redirections taken apart."""
+    line = re.sub(r"^\w+=\(.*\)$", "", line)  # an array's assignment
     line = re.sub(r" 2>(&1)?", lambda found: "" if found[1] else " >", line)
     lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;<>(){}")
     lexer.whitespace_split = True

@@ -79,6 +79,6 @@ class Page:
 
 
 def pages():
-    """Every page that people read: the README, and what lies in docs/."""
+    """Every page that people read: those at the top, and what lies in docs/."""
     docs = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))
-    return [Page(name) for name in ["README.md", "CHANGELOG.md", *docs]]
+    return [Page(name) for name in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", *docs]]

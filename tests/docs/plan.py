@@ -23,7 +23,7 @@ class Read:
 
 
 WALKS = ("README.md", "docs/tutorial.md")
-"""Pages whose blocks are pasted into one shell, starting from nothing."""
+"""Pages whose blocks are pasted into one shell, starting from nothing. The tutorial runs in tests/engines."""
 
 TALES = ("docs/reference/gateway.md", "docs/operations.md")
 """Pages whose blocks are run by a test that knows what happens between them."""
@@ -33,7 +33,9 @@ EXAMPLES = {
     "docs/frameworks/prime-rl.md",
     "docs/frameworks/skyrl.md",
     "docs/frameworks/trl.md",
+    "docs/reference/frameworks.md",
     "docs/reference/http-api.md",
+    "docs/reference/publishing.md",
     "docs/patch-size.md",
     "docs/reference/python-api.md",
     "docs/sharded-publishing.md",
@@ -48,6 +50,7 @@ _CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _TRAINER_CALLS = Read("needs the framework and its engines", ("tests/engines/test_trainers.py",))
 _CHECK = Read("needs the engine", ("tests/engines/test_check.py",))
+_MILES = Read("needs miles and SGLang", ("tests/daemon/integrations/test_miles_trainer.py",))
 _WATCHED = Run(until=" as version ")
 
 SHELL = {
@@ -65,29 +68,33 @@ SHELL = {
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
         "python3 -m venv ~/patchswarm-tutorial/vllm": Read("needs a GPU"),
-        "XDG_CACHE_HOME": Read("needs the engine", ("tests/engines/test_real.py",)),
+        "XDG_CACHE_HOME": Read("installs the engine", ("scripts/test_engines",)),
         "cd ": Read("downloads a model"),
-        "patchswarm init --home": Run(),
-        "patchswarm publish model": Run(),
-        'patchswarm serve --join "': Run(),
-        "curl -s http": Run(),
-        "python train.py": Run(),
-        "curl -s -X POST": Read("needs the engine's plugin", ("tests/engines/test_real.py",)),
-        "patchswarm wait": Run(),
-        "patchswarm route": Run(),
-        "kill": Run(),
+        **dict.fromkeys(("flags=", "patchswarm check", "patchswarm init", "patchswarm serve"), Run()),
+        **dict.fromkeys(("python train.py", "patchswarm wait", "curl -s http", "curl -s -X POST", "kill"), Run()),
+    },
+    "docs/check.md": {"patchswarm check": _CHECK},
+    "docs/deploy.md": {
         **dict.fromkeys(
             ("patchswarm init --site", "patchswarm serve --join TOKEN", "patchswarm publish --"),
             Read("needs two machines"),
         ),
-    },
-    "docs/check.md": {"patchswarm check": _CHECK},
-    "docs/deploy.md": {
-        **dict.fromkeys(("podman build --format", "podman build -f", "run()"), _PODMAN),
-        **dict.fromkeys(("kubectl delete", "kubectl exec", "kubectl patch"), _CLUSTER),
-        **{f"kubectl apply -f scripts/deploy/k8s/{name}": _CLUSTER for name in ("head", "serve-group")},
-        "sudo systemctl": Read("needs systemd", _INSTALL),
+        **dict.fromkeys(("sudo scripts/install", "sudo /opt", "sudo systemctl"), Read("needs systemd", _INSTALL)),
+        "export PATCHSWARM_HOME": Read("needs two machines"),
         "export PATCHSWARM_JOIN_TOKEN": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
+        "podman build": _PODMAN,
+        **dict.fromkeys(("kubectl apply", "kubectl delete", "kubectl exec"), _CLUSTER),
+    },
+    "docs/reference/operations.md": {
+        "sudo sysctl": Read("changes the host's kernel"),
+        "run()": _PODMAN,
+        "kubectl apply": _CLUSTER,
+    },
+    "docs/reference/frameworks.md": {
+        "python3 -m verl.trainer.main_ppo": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
+        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
+        "export PATCHSWARM_STREAM": _MILES,
+        "patchswarm watch": _WATCHED,
     },
     "docs/reference/engines.md": dict.fromkeys(
         ("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))
@@ -96,7 +103,6 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
         "python3 train.py": Read("needs OpenRLHF", ("tests/daemon/integrations/test_openrlhf_fleet.py",)),
-        "patchswarm watch /checkpoints/openrlhf": _WATCHED,
     },
     "docs/frameworks/prime-rl.md": {
         "patchswarm publish": _TRAINER_CALLS,
@@ -107,16 +113,8 @@ SHELL = {
         "patchswarm publish": _TRAINER_CALLS,
         "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
         "export PATCHSWARM_STREAM=policy": Read("needs slime", ("tests/daemon/integrations/test_slime_trainer.py",)),
-        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
     },
-    "docs/frameworks/miles.md": dict.fromkeys(
-        (
-            "patchswarm publish",
-            "patchswarm serve",
-            *(f"export PATCHSWARM_STREAM=policy\npython3 train_async.py --{each}" for each in ("hf", "rollout")),
-        ),
-        Read("needs miles and SGLang", ("tests/daemon/integrations/test_miles_trainer.py",)),
-    ),
+    "docs/frameworks/miles.md": dict.fromkeys(("patchswarm publish", "patchswarm serve", "export PATCHSWARM"), _MILES),
     "docs/frameworks/skyrl.md": {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "patchswarm serve": Read("needs the engine", ("tests/daemon/integrations/test_skyrl_fleet.py",)),
@@ -128,7 +126,6 @@ SHELL = {
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl.trainer.main_ppo ...": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
-        "python3 -m verl.trainer.main_ppo \\": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
     },
     "docs/reference/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
@@ -138,8 +135,6 @@ SHELL = {
     "docs/reference/http-api.md": {"export SOCKET": Run()},
     "docs/reference/mirror.md": {"pip": Read("the tests run in such an environment", _PACKAGING)},
     "docs/operations.md": {
-        "sudo scripts/install  ": Read("needs systemd", _INSTALL),
-        "sudo sysctl": Read("changes the host's kernel"),
         "install -d": Run(),
         "patchswarm backup": Run(),
         "patchswarm restore": Run(),
@@ -148,6 +143,7 @@ SHELL = {
         "patchswarm revoke": Run("rollout"),
     },
     "docs/rl-loop.md": {
+        "curl": Read("needs the engine", ("tests/engines/test_tutorial.py",)),
         "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/service/test_fleet_service.py",)),
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
     },
@@ -156,6 +152,7 @@ SHELL = {
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
     "docs/serve.md": {
+        "patchswarm vouch": Read("needs the engine", ("tests/engines/test_vouch.py",)),
         "patchswarm serve --join": Read("needs the engine", ("tests/engines/test_serve.py",)),
         "patchswarm serve --base": Read("needs the engine", ("tests/engines/test_serve.py",)),
         "export PATCHSWARM_JOIN_TOKEN": Read("needs the engine and two hosts", ("tests/engines/test_nodes.py",)),

@@ -64,7 +64,7 @@ def write_served_checkpoints(folder):
 @pytest.mark.parametrize("name", sorted(EXAMPLES))
 async def test_every_example_of_the_page_runs_as_it_stands(machine, root, name):
     left_out = []
-    if name == "docs/trainers.md" and importlib.util.find_spec("torch"):
+    if name == "docs/reference/publishing.md" and importlib.util.find_spec("torch"):
         await asyncio.to_thread(write_served_checkpoints, root / "checkpoints")
     for block in Page(name).blocks:
         if block.language not in {"sh", "python"} or not isinstance(run := plan_of(block), Run):

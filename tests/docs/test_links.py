@@ -27,11 +27,6 @@ def test_every_link_of_the_page_leads_somewhere(name):
     assert list(broken(PAGES[name])) == []
 
 
-@pytest.mark.parametrize("name", sorted(name for name in PAGES if name.startswith("docs/")))
-def test_the_readme_leads_to_every_page(name):
-    assert any(name == target.partition("#")[0] for target in PAGES["README.md"].links()), f"README.md has no {name}"
-
-
 def test_the_guide_leads_to_every_page_and_lists_the_internals_apart():
     guide, _, internals = PAGES["docs/README.md"].path.read_text().partition("\n## Internals\n")
 

@@ -17,7 +17,7 @@ SOURCE = re.sub(r'"\s*f?"', "", "".join(path.read_text() for path in sorted((ROO
 
 @pytest.mark.parametrize("endpoint", endpoints(None, None), ids=lambda endpoint: f"{endpoint.method} {endpoint.path}")
 def test_an_endpoint_has_its_line(endpoint):
-    text = (ROOT / "docs" / "reference" / "http-api.md").read_text() + (ROOT / "docs" / "operations.md").read_text()
+    text = "".join(Page(f"docs/reference/{name}.md").path.read_text() for name in ("http-api", "operations"))
     path = re.sub(r":[^}]*}", "}", endpoint.path)
     assert re.search(re.escape(path.removeprefix("/v1/streams/{stream}") or path) + r"[`?, ]", text)
 
@@ -41,15 +41,15 @@ def test_every_headline_figure_stands_on_the_benchmarks_page():
 
 
 def messages():
-    """The messages in the first column of the tutorial's last table."""
-    table = Page("docs/tutorial.md").path.read_text().partition("## When it does not work")[2]
+    """The messages in the first column of the troubleshooting page's first table."""
+    table = Page("docs/troubleshooting.md").path.read_text().partition("## Symptoms")[0]
     for row in table.splitlines():
         if row.startswith("| "):
             yield from (span for span in re.findall(r"`([^`]+)`", row.split(" | ")[0]) if " " in span)
 
 
 @pytest.mark.parametrize("message", [*messages()])
-def test_a_message_that_the_tutorial_explains_is_one_that_is_given(message):
+def test_a_message_that_the_manual_explains_is_one_that_is_given(message):
     assert message in SOURCE or message == os.strerror(errno.ECONNREFUSED)
 
 

@@ -82,7 +82,7 @@ ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() fo
 ARGUMENTS |= {"vllm-sessions": "", "sglang-sessions": ""}
 ARGUMENTS |= {"vllm-storing": "", "sglang-storing": "--enable-response-store"}
 ARGUMENTS |= {f"{kind}-{name}-check": "" for kind in FAMILIES for name in ("dense", "faulty")}
-ARGUMENTS |= {"vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
+ARGUMENTS |= {"vllm-dense-tutorial": "", "vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
 ARGUMENTS |= {f"{kind}-moe-defaults": "" for kind in FAMILIES if device() == "cuda"}
 ARGUMENTS |= {"vllm-vision": "--logprobs-mode processed_logprobs --trust-request-mm-kwargs", "sglang-vision": ""}
 FP32 = '--hf-overrides {"head_dtype":"float32","moe_router_dtype":"float32"}'
@@ -105,7 +105,7 @@ NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py"
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py"]
-NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py"]
+NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
 
 
