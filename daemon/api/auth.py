@@ -6,6 +6,7 @@ daemon's user have all three, and other users have those in the configuration.
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -17,7 +18,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.errors import ForbiddenError, UnauthorizedError
-from ..runtime.peer_credentials import peer_credentials
+from ..runtime.peer_credentials import describe_process, peer_credentials
 from .problems import problem_response
 
 Guard = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
@@ -42,6 +43,7 @@ class Right(Flag):
         return rights
 
 
+_process: Final[ContextVar[int]] = ContextVar("process", default=0)
 _granted: Final[ContextVar[Right]] = ContextVar("granted")
 """Of the request that this task answers. A contextvar because aiohttp's own keys differ between its versions."""
 
@@ -94,10 +96,18 @@ def user_guard(others: Right) -> Guard:
 
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = request.get_extra_info("socket")
+        _process.set(0 if connection is None else peer_credentials(connection)[0])
         _granted.set(Right.ALL if _user(request) in (0, os.geteuid()) else others)
         return await handler(request)
 
     return guard
+
+
+async def describe_caller() -> str:
+    """Name the local process whose request is being handled. Return "" if it is unknown, as it is over TCP."""
+    process = _process.get()
+    return await asyncio.to_thread(describe_process, process) if process else ""
 
 
 def _user(request: web.Request) -> int:

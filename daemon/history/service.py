@@ -17,6 +17,7 @@ from ...storage.files import Files, remove_tree
 from ...storage.pins import Checkout, PinStore, VersionId
 from ..api.backend import LocalService
 from ..client.errors import NotPublisherError, PublishBusyError, UnavailableError, UnknownVersionError
+from ..client.reading import require_published
 from ..client.schemas import PublishRequest, PublishResult, VersionInfo
 from ..errors import ConflictError, RefusedError
 from ..publish.context import PublishContext
@@ -155,6 +156,7 @@ class History:
         ]
         found = max((each for each in known if each.version == number), key=lambda each: each.epoch, default=None)
         if found is None:
+            require_published(stream, number, [each.version for each in known])
             raise UnknownVersionError(f"stream {stream} has no version {'yet' if number is None else number}")
         return found, found in pins
 

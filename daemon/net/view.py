@@ -83,6 +83,10 @@ class View:
         ]
         return Lag(len(newer), time.monotonic() - min(newer) if newer else 0.0)
 
+    def published(self, stream: str) -> list[int]:
+        """Return the numbers of a stream's announced versions, of all epochs that gossip remembers."""
+        return [each.version for each in self._swarm.gossip.headers(stream) if each.subject is Subject.MANIFEST]
+
     def note_versions(self, stream: str) -> None:
         """Start the lag clock of each announced version that is new."""
         known, now_s = self._first_seen_s.get(stream, {}), time.monotonic()
@@ -130,7 +134,7 @@ class View:
         missing = sum(step.missing_bytes() for step in chain)
         if not missing:
             return None
-        return max(step.version[1] for step in chain), max(total - missing, 0), total
+        return max(step.version for step in chain)[1], max(total - missing, 0), total
 
     def coming(self, stream: str, current: bytes) -> PatchState | None:
         """Return the next patch to apply, once its layout is stored.

@@ -43,6 +43,7 @@ from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
 from ..client.delta import FORMAT, RELATIVE_FORMAT
 from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownStreamError, UnknownVersionError
+from ..client.reading import require_published
 from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
@@ -221,6 +222,7 @@ class DeltaCache:
             if (patch := self._driver.view.transition_to(replica.stream, name)) is not None:
                 with contextlib.suppress(ChunkMissingError, ChunkCorruptError):
                     return await self._threads.do(replica.steps.sums, patch)
+        require_published(replica.stream, version, self._driver.view.published(replica.stream))
         raise UnknownVersionError(f"the metadata of version {version} of {replica.stream} is not stored here")
 
     def _newest(self, replica: Replica, *, staged: bool = True) -> int | None:
@@ -361,6 +363,7 @@ class DeltaCache:
                 remedy="ask for a later version, or load this one in full",
             )
         if not ends or end is None:
+            require_published(stream, end, view.published(stream))
             raise UnknownVersionError(f"{stream} has no version {end} here", remedy="wait for it")
         patches = [each for each in view.complete(stream) if each.source and view.is_usable(stream, [each])]
         begins = [found for name, _ in self._manifests(replica, start) if (found := view.transition_to(stream, name))]
@@ -521,6 +524,7 @@ class DeltaCache:
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
+        require_published(replica.stream, version, self._driver.view.published(replica.stream))
         raise UnknownVersionError(
             f"version {version} of {replica.stream} is neither held here nor reached from version {begin.version}",
             remedy="wait until it is committed",

@@ -20,6 +20,7 @@ from ...storage.checkpoint.completeness import check_complete
 from ...storage.checkpoint.reader import Source, scan
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
+from ..api.auth import describe_caller
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
 from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
@@ -35,6 +36,7 @@ from ..client.errors import (
     VersionNotReadyError,
     VersionNotRisingError,
 )
+from ..client.reading import require_published
 from ..client.schemas import (
     Backlog,
     Doubt,
@@ -414,8 +416,11 @@ class NodeService:
         replica.schedule.slot_freed()
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
+        reason = "a lease" if durable else "a download"
+        if replica.on_demand and (caller := await describe_caller()):
+            reason = f"{reason} by {caller}"
         try:
-            async with replica.gate.in_slot(version, "a lease" if durable else "a download") as number:
+            async with replica.gate.in_slot(version, reason) as number:
                 return await replica.gate.lease_when_served(
                     lambda: self._try_lease(replica, number, ttl_s, durable=durable),
                     latest=number is None,
@@ -426,6 +431,11 @@ class NodeService:
                 raise UnknownVersionError(
                     f"this node publishes {replica.stream} in parts, and holds no whole copy",
                     remedy="read it on a rollout host, or set keep_replica for the stream",
+                ) from None
+            require_published(replica.stream, version, self._driver.view.published(replica.stream))
+            if version is None and not replica.slots.slots():
+                raise UnknownVersionError(
+                    f"no version of {replica.stream} is on this node yet", remedy="wait for one"
                 ) from None
             raise UnknownVersionError(str(error)) from None
 

@@ -16,6 +16,7 @@ from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkMissingError
 from ..api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
 from ..client.errors import UnknownVersionError
+from ..client.reading import require_published
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
 
@@ -44,6 +45,7 @@ class PatchInspector:
         """What the patch to a version changes; of several, the one that is cheapest to read."""
         found = [each for each in self._driver.view.complete(stream) if each.version == version]
         if not found:
+            require_published(stream, version, self._driver.view.published(stream))
             raise UnknownVersionError(
                 f"no patch to version {version} of {stream} is complete on this node", remedy=_FROM_DIRS
             )

@@ -210,7 +210,7 @@ class Versions:
     ("held", "arguments", "message"),
     [
         ([5, 7], ["--version", 6], "version 6 .* not .*has 5, 7"),
-        ([5, 7], ["--version", 9], "version 9 .* not .*has 5, 7"),
+        ([5, 7], ["--version", 9], "no version 9: it is not published.*highest is 7"),
         ([4, 7], ["--version", 4], "before 4.*has 4, 7.*--from"),
         ([7], ["--from", 3], "version 3 .*no longer.*has 7;"),
         ([], ["--version", 7], "version 7 .*has none"),

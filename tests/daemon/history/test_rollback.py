@@ -72,7 +72,7 @@ def test_rollback_republishes_old_bytes_as_a_small_patch(fleet, stream, run, tmp
     with pytest.raises(NotPublisherError, match="on its head"):
         host.client.rollback(stream, 2)
     refused = head.command("rollback", "--stream", stream, "--to", "99", expect=UnknownVersionError.exit)
-    assert "has no version 99" in refused.stderr
+    assert "has no version 99: it is not published" in refused.stderr
     head.command("pin", "--stream", stream, "--version", "6")
     assert [each.version for each in head.client.versions(stream) if each.pinned] == [6]
     head.command("unpin", "--stream", stream, "--version", "6")

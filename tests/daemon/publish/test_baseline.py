@@ -299,6 +299,11 @@ async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_clie
         async with publishing(rig):
             with pytest.raises(VersionNotReadyError, match="the next version is overwriting it"):
                 await client._connection.ask(calls.WaitCall(STREAM, 1, None).turn())
+            epoch = (await head.node.service.wait(STREAM, 1, 0)).epoch
+            with pytest.raises(VersionNotReadyError, match="the next version is overwriting it"):
+                await client._connection.ask(calls.WaitCall(STREAM, 1, None, epoch=epoch).turn())
+            with pytest.raises(VersionNotReadyError, match=f"1 of epoch {epoch} .* version 1 of epoch {epoch + 1}"):
+                await client._connection.ask(calls.WaitCall(STREAM, 1, None, epoch=epoch + 1).turn())
             assert (await head.node.service.wait(STREAM, 1, 0.01)).version == 1
 
 

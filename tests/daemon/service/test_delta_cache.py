@@ -8,6 +8,7 @@ import pytest
 from safetensors import deserialize
 from support.checkpoints import model, stepped, write
 
+from patchswarm import Client
 from patchswarm.daemon.client import errors
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.service import delta_cache
@@ -125,14 +126,20 @@ async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet
     assert leads(await read(member, 1, 4), one, four)
 
 
-async def test_a_version_that_is_not_held_or_not_known_is_one_clear_error(fleet):
+async def test_a_version_that_is_not_held_or_not_known_is_one_clear_error(fleet, tmp_path):
     publishing, member = fleet
     await publishing.step()
     await member.committed(STREAM, 1)
     with pytest.raises(UnknownVersionError, match=r"version 0 .*not held.*lease"):
         await read(member, 0, 1)
-    with pytest.raises(UnknownVersionError, match=r"version 9 .*reached.*version 1"):
+    with pytest.raises(UnknownVersionError, match=r"no version 9: it is not published.*highest is 1"):
         await read(member, 1, 9)
+    service = member.node.service
+    for ask in service.patch, service.sums, service.history.pin, lambda *wanted: service.lease(*wanted, 60):
+        with pytest.raises(UnknownVersionError, match=r"no version 9: it is not published.*highest is 1"):
+            await ask(STREAM, 9)
+    with pytest.raises(UnknownVersionError, match=r"no version 9: it is not published"):
+        await asyncio.to_thread(Client(member.config.local.socket).pull, STREAM, tmp_path / "out", 9)
 
 
 async def test_other_tensors_say_to_load_in_full(fleet):

@@ -192,7 +192,7 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
         assert "free space" in (await fleet.client.status(STREAM)).last_error.detail
         async with fleet.client.lease(STREAM):
             reason = (await fleet.client.status(STREAM)).files.rebuild_reason
-        assert reason.startswith("a lease, after the relative delta to version 3 fits neither")
+        assert re.match(r"a lease by .+, after the relative delta to version 3 fits neither", reason)
 
 
 async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
