@@ -28,9 +28,10 @@ _HEAR_S: Final = 5.0
 _STALLED_S: Final = 60.0
 _DOING: Final = {
     StreamState.FETCHING: "fetching",
-    StreamState.REBUILDING: "rebuilding",
-    StreamState.VERIFYING: "verifying",
+    StreamState.REBUILDING: "rebuilding the files on the way to",
+    StreamState.VERIFYING: "verifying the local files before updating to",
 }
+"""The status does not say which version is being rebuilt or verified. It may be older than the latest."""
 
 
 async def lease_current(
@@ -127,7 +128,9 @@ def describe(status: StreamStatus) -> str:
     if progress := status.progress:
         verb = "verifying" if progress.stage == "verify" else "fetching"
         amount = f"{format_size(progress.done_bytes)} of {format_size(progress.total_bytes)}"
-        return f"{verb} version {progress.version}: {amount}"
+        latest = status.head.version if status.head else progress.version
+        goal = f" on the way to version {latest}" if latest > progress.version else ""
+        return f"{verb} version {progress.version}{goal}: {amount}"
     if status.head is None:
         return f"waiting for the first version of stream {status.stream}"
     if status.current and status.current.manifest == status.head.manifest:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.daemon.client.schemas import HeadInfo, StreamState, StreamStatus, VersionInfo
+from patchswarm.daemon.client.schemas import HeadInfo, Progress, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.version_policy import Applied
 from patchswarm.daemon.serve.engine_output import Tail, find_cause
 from patchswarm.daemon.serve.model_folder import survey
@@ -242,3 +242,18 @@ def test_a_host_that_has_the_latest_version_does_not_claim_to_wait_for_it():
     head = HeadInfo(epoch=1, version=1, manifest="m")
     status = StreamStatus(stream="q", state=StreamState.CURRENT, current=held, head=head)
     assert describe(status) == "checking whether version 1 is still the latest"
+
+
+@pytest.mark.parametrize(
+    ("state", "version", "said"),
+    [
+        (StreamState.FETCHING, 5, "fetching version 5: "),
+        (StreamState.FETCHING, 3, "fetching version 3 on the way to version 5: "),
+        (StreamState.VERIFYING, None, "verifying the local files before updating to version 5"),
+        (StreamState.REBUILDING, None, "rebuilding the files on the way to version 5"),
+    ],
+)
+def test_work_on_an_older_version_is_told_apart_from_the_latest(state, version, said):
+    progress = version and Progress(version=version, stage="fetch", done_bytes=1, total_bytes=2)
+    head = HeadInfo(epoch=1, version=5, manifest="m")
+    assert describe(StreamStatus(stream="q", state=state, head=head, progress=progress)).startswith(said)
