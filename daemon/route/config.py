@@ -212,6 +212,8 @@ def _error(status: int, kind: str, message: str) -> str:
     return f"content-type application/json string '{body}'"
 
 
+STOPPING: Final = "RouterStopping", "this router is stopping"
+"""The type and the message of a stopping router's 503."""
 _GIVEN_UP: Final = _error(
     500,
     "EngineFailedRepeatedly",
@@ -390,7 +392,7 @@ frontend {FRONTEND}
     acl retried var(txn.retried) -m found
     acl for_api path {" ".join(PATHS)} {METRICS_PATH}
     acl for_api path_beg /workers/
-    http-request return status 503 {_error(503, "RouterStopping", "this router is stopping")} if stopping
+    http-request return status 503 {_error(503, *STOPPING)} if stopping
     # Near the limit, idle connections must not keep other clients waiting.
     http-after-response set-header Connection close if stopping || {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request del-header {ATTEMPTS_HEADER}
@@ -472,6 +474,7 @@ frontend {BACKEND}-nobody
     bind {nobody}
     backlog 65535
     option http-buffer-request
+    http-request return status 503 {_error(503, *STOPPING)} if {{ var(proc.stopping) -m found }}
 {relay_section}
 backend {API_BACKEND}
     balance roundrobin

@@ -57,7 +57,7 @@ class _Syncer:
         self._syncing = asyncio.Lock()
         self._fleet: FleetStatus | None = None
         self._steering = Steering()
-        self._outages = Outages()
+        self.outages = Outages()
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
         self._caller = Caller(stream, selector.me)
@@ -70,21 +70,21 @@ class _Syncer:
             ca_file=ca_file,
             tls=tls,
             caller=self._caller,
-            redial=self._outages.redial,
+            redial=self.outages.redial,
         )
         self._placement = Placement(stream, selector, self.api.fan_out)
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
         self.router = router
-        async with self._outages.watching(router):
+        async with self.outages.watching(router):
             while True:
                 router.check_running()
                 if api_port:
                     with self._warning("the router's own routes, such as /workers, are not served"):
                         await router.point_api_at(api_port)
                 with self._warning("requests are not balanced by load"):
-                    await self._steering.step(router, expects_tunnels=self._outages.is_waiting)
+                    await self._steering.step(router, expects_tunnels=self.outages.is_waiting)
                 await self.sync()
                 await asyncio.sleep(SYNC_S)
 
@@ -115,7 +115,7 @@ class _Syncer:
                     self._tunnels = Tunnels()
                     raise
                 self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
-            self._outages.note(self._selector.gateways, registered)
+            self.outages.note(self._selector.gateways, registered)
 
     async def deregister(self) -> None:
         """Tell the daemon that this router is gone. Otherwise its registration expires."""
@@ -198,13 +198,15 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(config.grace_s):
             await _until_idle(router, config)
+    if running := await router.running_requests():
+        _log.warning("aborting requests", requests=running)
+        syncer.outages.is_stopping = True
+        await router.refuse_queued(refuse=True)  # first, or a request that finds no server would get NoGateway
     syncing.cancel()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_END_S):
-            if running := await router.running_requests():
-                _log.warning("aborting requests", requests=running)
+            if running:
                 await router.sync([])  # or the ended requests would be retried
-                await router.refuse_queued(refuse=True)
                 await syncer.api.end_requests(syncer.secret)
                 await _until_idle(router, config)
             await router.finish()

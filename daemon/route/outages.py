@@ -21,8 +21,8 @@ import structlog
 
 from ..client.fleet import Tunnels
 from ..runtime.threads import first
-from ..tunnel.answers import is_frozen, no_gateway
-from .config import BACKEND
+from ..tunnel.answers import is_frozen, no_gateway, unavailable
+from .config import BACKEND, STOPPING
 from .haproxy import _FIRST_ID, Haproxy, RouterError
 from .workers import Gateway
 
@@ -59,6 +59,8 @@ class Outages:
         """When no gateway last worked."""
         self.is_waiting = False
         """Whether requests should wait for a lost tunnel."""
+        self.is_stopping = False
+        """Whether the router has given up on its last requests, which is then what held ones are told."""
         self._noted = asyncio.Event()
         self._held: set[asyncio.Task[None]] = set()
 
@@ -131,7 +133,7 @@ class Outages:
         with contextlib.closing(writer), contextlib.suppress(OSError):
             try:
                 await first(self._until_over(), _discard(reader))
-                writer.write(_NO_GATEWAY)
+                writer.write(unavailable(*STOPPING) if self.is_stopping else _NO_GATEWAY)
             finally:
                 self._held.remove(task)
 

@@ -14,7 +14,12 @@ FROZEN_S: Final = 30.0
 
 def no_gateway(message: str) -> bytes:
     """Return a whole HTTP response with the router's 503 `NoGateway`."""
-    body = msgspec.json.encode({"error": {"type": "NoGateway", "message": message, "code": 503, "retryable": True}})
+    return unavailable("NoGateway", message)
+
+
+def unavailable(kind: str, message: str) -> bytes:
+    """Return a whole HTTP response with a 503 of the router whose error type is `kind`."""
+    body = msgspec.json.encode({"error": {"type": kind, "message": message, "code": 503, "retryable": True}})
     head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nRetry-After: 1\r\nConnection: close"
     return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 

@@ -36,6 +36,7 @@ from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Acc
 from patchswarm.daemon.route import haproxy_log
 from patchswarm.daemon.route.config import RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
+from patchswarm.daemon.route.main import _drain
 from patchswarm.daemon.route.workers import Worker
 
 try:
@@ -445,6 +446,19 @@ def test_a_value_that_haproxy_would_misread_is_refused(arguments):
 def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
     with pytest.raises(ValueError, match="address"):
         replace(Worker("http://a:1", "a", "127.0.0.1", 1, tls=False), **changes)
+
+
+async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_stops(site):
+    gateway = await site.gateway(1)
+    haproxy, client = await site.router([gateway])
+    await gateway.engine.allow(0)
+    request = asyncio.create_task(complete(client))
+    await gateway.engine.until(lambda: gateway.engine.running)
+    api = SimpleNamespace(end_requests=lambda _secret: gateway.engine.stop())  # a 503, which HAProxy retries
+    syncer = SimpleNamespace(api=api, secret="", outages=SimpleNamespace())
+    await _drain(haproxy, syncer, asyncio.Future(), RouterConfig(listen=("127.0.0.1", free_port()), grace_s=0))
+    answer = await request
+    assert (answer.status, answer.json()["error"]["type"]) == (503, "RouterStopping")
 
 
 async def test_a_port_in_use_is_an_error():
