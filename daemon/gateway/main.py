@@ -31,6 +31,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
     keeps_prefixes = section.prefix_cache == "session"
     if keeps_prefixes and section.engine == "openai":
         raise ConfigError("--prefix-cache session needs vllm or sglang: use --prefix-cache strict")
+    has_idle_age = not keeps_prefixes and section.prefix_cache_age != Gateway().prefix_cache_age
     grouped = bool(section.group) or section.engine == "none"
     try:
         token = section.group_token_file.read_text().strip() if grouped else ""
@@ -63,6 +64,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         wait_on_update_calls=section.update_calls == "wait",
         pause_timeout_s=section.pause_timeout_s,
         prefix_cache_age=section.prefix_cache_age if keeps_prefixes else 0,
+        warnings=("--prefix-cache-age has no effect without --prefix-cache session",) if has_idle_age else (),
         engine_keys=_engine_keys(section.engine_key_file),
     )
 

@@ -132,6 +132,8 @@ class GatewayConfig:
     """How long the engine may take for a call that loads nothing."""
     prefix_cache_age: int = 0
     """How many versions old a session's cached prefix may be. With 0, no prefix outlives an update."""
+    warnings: tuple[str, ...] = ()
+    """Logged at the start. They name settings that were given, but have no effect."""
 
     @property
     def streams(self) -> list[str]:
@@ -203,6 +205,8 @@ async def serve_gateway(
             role = await _leader(config, client, gate, right, saved, stack, updater_type)
         delivered = await stack.enter_async_context(serve_http(role.app, listeners, config.access.tls, role.finished))
         stack.push_async_callback(_end_requests, gate)
+        for warning in config.warnings:
+            _log.warning(warning)
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.

@@ -268,7 +268,9 @@ class FanOut:
         if limit_s == math.inf and replies.accepted and (replies.refused or replies.silent):
             refusals = {targets[name].worker.url: reply.status for name, reply in list(replies.refused.items())[:10]}
             silent = [targets[name].worker.url for name in sorted(replies.silent)[:10]]
-            _log.warning("not every gateway confirmed a call", path=request.path, refused=refusals, silent=silent)
+            who = "only a minority of the gateways" if 2 * len(replies.accepted) < len(targets) else "not every gateway"
+            count = f"{len(replies.accepted)} of {len(targets)}"
+            _log.warning(f"{who} confirmed a call", path=request.path, confirmed=count, refused=refusals, silent=silent)
         return replies
 
     async def check_all(self, headers: Mapping[str, str]) -> None:

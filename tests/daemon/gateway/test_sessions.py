@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
+from structlog.testing import capture_logs
 
 from patchswarm.daemon.client.schemas import Doubt
 from patchswarm.daemon.config.schema import Gateway
@@ -176,6 +177,17 @@ def test_the_setting_is_strict_by_default_and_needs_an_engine_with_cache_keys():
     assert (age(), age(prefix_cache="session"), age(prefix_cache="session", prefix_cache_age=3)) == (0, 8, 3)
     with pytest.raises(ConfigError, match="needs vllm or sglang"):
         age(prefix_cache="session", engine="openai")
+
+
+async def test_an_age_without_session_mode_is_warned_of(open_gateway, vllm):
+    def warnings(**keys):
+        return configured(Gateway(listen="127.0.0.1:1", **keys), "socket").warnings
+
+    assert warnings() == warnings(prefix_cache="session", prefix_cache_age=3) == ()
+    with capture_logs() as logged:
+        await open_gateway(vllm, warnings=warnings(prefix_cache_age=3))
+    said = [each["event"] for each in logged if each["log_level"] == "warning"]
+    assert "--prefix-cache-age has no effect without --prefix-cache session" in said
 
 
 async def test_a_session_gets_a_rank_unless_its_client_chooses_one(serve, engine):

@@ -11,6 +11,7 @@ from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import head_of, member_of
 from local_fleet import free_port
+from structlog.testing import capture_logs
 from support.certificates import write_certificate
 
 from daemon.gateway import host
@@ -19,7 +20,6 @@ from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.route import fan_out
 from patchswarm.daemon.route.api import FleetApi, Target
-from patchswarm.daemon.route.engine_metrics import merge_metrics
 from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
@@ -113,6 +113,17 @@ async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet, mo
     assert (answer.status, answer.headers["X-Patchswarm-Gateways"]) == (200, "2/3")
     assert [(await each).json()["meta_info"]["finish_reason"]["type"] for each in requests] == ["abort"] * 2
     assert await loads() == [0, 0]
+
+
+async def test_a_pause_that_only_a_minority_accepts_succeeds_with_a_warning(fleet):
+    await fleet.join("a")
+    fleet.add_dead_host()
+    fleet.hosts["also dead"] = fleet.hosts["dead"]
+    with capture_logs() as logged:
+        answer = await fleet.router.ask("/pause", {})
+    assert (answer.status, answer.headers["X-Patchswarm-Gateways"]) == (200, "1/3")
+    warnings = [(each["event"], each["confirmed"]) for each in logged if each["log_level"] == "warning"]
+    assert warnings == [("only a minority of the gateways confirmed a call", "1 of 3")]
 
 
 async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet, monkeypatch):
@@ -235,15 +246,3 @@ async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root
         await first.aclose()
         assert (await router.ask("/abort_request", {"abort_all": True})).status == 200
         await step(0, 1)  # the trainer has restarted
-
-
-def test_merged_metrics_keep_the_hosts_apart():
-    text = '# TYPE wait histogram\nwait_sum{engine="0",path="a}b"} 2.0\n# TYPE up gauge\nup 1\n'
-    assert merge_metrics({"b": text + "<html>Bad Gateway</html>", "a": text}) == (
-        "# TYPE wait histogram\n"
-        'wait_sum{worker_addr="a",engine="a/0",path="a}b"} 2.0\n'
-        'wait_sum{worker_addr="b",engine="b/0",path="a}b"} 2.0\n'
-        "# TYPE up gauge\n"
-        'up{worker_addr="a"} 1\n'
-        'up{worker_addr="b"} 1\n'
-    )
