@@ -193,7 +193,7 @@ class FleetApi:
     async def _loads(self, request: web.Request) -> web.Response:
         replies = await self.fan_out.report(request)
         if request.query.get("format") == "prometheus":
-            return self._merged(replies)
+            return await self._merged(replies)
         bodies = [body for reply in replies.accepted.values() if (body := reply.decode(dict[str, Any]))]
         if not bodies:
             return replies.response()
@@ -201,13 +201,17 @@ class FleetApi:
         return web.json_response(bodies[0] | {"loads": loads})
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        return self._merged(await self.fan_out.report(request, "/metrics"))
+        return await self._merged(await self.fan_out.report(request, "/metrics"))
 
-    def _merged(self, replies: Replies) -> web.Response:
+    async def _merged(self, replies: Replies) -> web.Response:
         if not replies.accepted:
             return replies.response()
-        texts = {name: reply.body.decode(errors="replace") for name, reply in replies.accepted.items()}
-        return web.Response(text=merge_metrics(texts), content_type="text/plain")
+
+        def merge() -> bytes:
+            texts = {name: reply.body.decode(errors="replace") for name, reply in replies.accepted.items()}
+            return merge_metrics(texts).encode()
+
+        return web.Response(body=await asyncio.to_thread(merge), content_type="text/plain", charset="utf-8")
 
     # -- control ----------------------------------------------------------------------------------------------
 
