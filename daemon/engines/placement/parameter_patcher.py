@@ -27,7 +27,7 @@ from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import ConversionKind, PlacementTable
 from .tracing import INTEGERS, Indices, Placement, as_integers, encode, model_tensors, tensor_format
-from .verification import Verified, Verifier
+from .verification import PlacementVerifier, Verified
 
 SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
@@ -203,9 +203,9 @@ class Patcher:
         self._sampler = np.random.default_rng()
 
     @cached_property
-    def verifier(self) -> Verifier:
+    def verifier(self) -> PlacementVerifier:
         """Compares these placements with a checkpoint."""
-        return Verifier(self.table, self.memory, self._devices)
+        return PlacementVerifier(self.table, self.memory, self._devices)
 
     def translate(self, delta: Delta, body: NDArray[np.uint8]) -> list[Elements]:
         """Return the writes of a delta whose values are in `body`, at the offsets that its columns give."""

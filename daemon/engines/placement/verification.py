@@ -86,7 +86,7 @@ class _Reading(NamedTuple):
         )
 
 
-class Verifier:
+class PlacementVerifier:
     """Compares the placements of one table with a checkpoint, in the order of the parameters."""
 
     def __init__(
