@@ -1,4 +1,4 @@
-"""Find out whether a slot still holds what was committed: `Auditor` from file metadata, `Verifier` by hashing.
+"""Find out whether a slot still holds what was committed: `Auditor` from file metadata, `SlotVerifier` by hashing.
 
 Invariants: a slot whose fingerprint has changed is suspect, and is not served until it has been verified again. A slot
 becomes proven only if its fingerprint is the same after the hashing as before it.
@@ -133,7 +133,7 @@ class Auditor:
                 self.check(each)
 
 
-class Verifier:
+class SlotVerifier:
     """Hashes slots and records the result. It uses `threads` threads unless a call asks for another number."""
 
     def __init__(self, inventory: SlotInventory, auditor: Auditor, files: Files, threads: int) -> None:

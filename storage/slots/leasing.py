@@ -69,7 +69,7 @@ class Leases:
         self._files = files
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self.hash_on_read = False
-        """Whether only proven slots can be leased. `Verifier.prove` hashes a slot and marks it as proven."""
+        """Whether only proven slots can be leased. `SlotVerifier.prove` hashes a slot and marks it as proven."""
 
     def restore(self) -> None:
         """Match the leases of an earlier process with the directories that were found. Needs the lock."""

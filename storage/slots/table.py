@@ -25,7 +25,7 @@ from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import SlotGoneError, StorageError
 from ..files import Files
-from .checks import Auditor, Verifier
+from .checks import Auditor, SlotVerifier
 from .disk.directories import Directories
 from .disk.page_cache import drop_pages
 from .doubts import ANYWHERE, Damage, DoubtLog, Exposure
@@ -43,7 +43,7 @@ class SlotTable:
     exposure: Exposure
     inventory: SlotInventory
     auditor: Auditor
-    verifier: Verifier
+    verifier: SlotVerifier
     repairer: Repairer
     leases: Leases
 
@@ -71,7 +71,7 @@ class SlotTable:
         self.exposure = Exposure(stream, self.doubts, self.mark.committed, self._directories, catalog, files)
         self.inventory = SlotInventory(self._directories, self._book, self.mark, self.exposure, self._lock, count)
         self.auditor = Auditor(self.inventory, self.exposure, files)
-        self.verifier = Verifier(self.inventory, self.auditor, files, self._threads)
+        self.verifier = SlotVerifier(self.inventory, self.auditor, files, self._threads)
         self.repairer = Repairer(self.inventory, files)
         self.leases = Leases(stream, self.inventory, self.auditor, self.mark, self.exposure, catalog, files)
 
