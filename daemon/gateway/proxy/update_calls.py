@@ -20,7 +20,7 @@ from ..admission import AdmissionGate
 from ..drivers.limits import EngineLimits
 from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
-from ..update.checks.verifier import Verifier
+from ..update.checks.verifier import EngineVerifier
 from ..update.follower import Follower
 from ..version_policy import Applied, Order
 from .generation_control import GenerationControl
@@ -88,7 +88,7 @@ class UpdateCalls:
         router.add_get("/flush_cache", self._acknowledge)
         router.add_get("/get_weight_version", self._trainer_version)
 
-    def add_checker(self, router: web.UrlDispatcher, verifier: Verifier, tasks: asyncio.TaskGroup) -> None:
+    def add_checker(self, router: web.UrlDispatcher, verifier: EngineVerifier, tasks: asyncio.TaskGroup) -> None:
         """Answer SGLang's weights checker too."""
         self._checker = WeightsChecker(verifier, self._followers[""].target.stream, self._latest, tasks)
         router.add_post(CHECKER, self._checker.handle)

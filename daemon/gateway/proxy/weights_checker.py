@@ -17,7 +17,7 @@ from aiohttp import web
 
 from ....storage.checkpoint.lost_tensors import counted
 from ..errors import GatewayError, RouteBlockedError
-from ..update.checks.verifier import Verifier
+from ..update.checks.verifier import EngineVerifier
 from ..version_policy import Applied
 from .request_body import read_call
 
@@ -72,7 +72,7 @@ class WeightsChecker:
     """
 
     def __init__(
-        self, verifier: Verifier, stream: str, latest: Callable[[], Awaitable[Applied]], tasks: asyncio.TaskGroup
+        self, verifier: EngineVerifier, stream: str, latest: Callable[[], Awaitable[Applied]], tasks: asyncio.TaskGroup
     ) -> None:
         self._verifier, self._stream, self._latest, self._tasks = verifier, stream, latest, tasks
         self._snapshot: _Snapshot | None = None

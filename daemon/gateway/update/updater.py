@@ -38,7 +38,7 @@ from .checks.doubt_check import DoubtCheck
 from .checks.engine_health import EngineHealth
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
-from .checks.verifier import Verifier
+from .checks.verifier import EngineVerifier
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
@@ -59,7 +59,7 @@ class Updater:
     """Schedules one engine's updates. Set `followers`, then start `run`."""
 
     monitor: EngineMonitor
-    verifier: Verifier
+    verifier: EngineVerifier
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class Updater:
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
         self.doubt_check = DoubtCheck(context, self.slots, self.switch.on_overwritten_weights)
-        self.verifier = Verifier(context, verify_period_s, self.doubt_check)
+        self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns, self.old_files = self.switch.turns, OldFiles(context)
         self.notes: list[Callable[[], str]] = [self.turns.note]
         """Each says what keeps a model that is still served from its next version, such as another of its nodes."""

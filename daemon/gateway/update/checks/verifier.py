@@ -47,7 +47,7 @@ class _NotNowError(EngineError):
     """The served version cannot be compared at the moment."""
 
 
-class Verifier:
+class EngineVerifier:
     """Runs the verification passes of one engine."""
 
     def __init__(self, context: UpdateContext, period_s: float, doubt_check: DoubtCheck) -> None:
