@@ -33,13 +33,13 @@ class Repository:
     python: str
     stall_s: float = _STALL_S
     option: str = "--base"
-    """What the command line calls it."""
+    """The option that named this repository, for error messages."""
 
     async def download(self, processes: Processes, *, is_needed: bool = True) -> Path | None:
-        """Return the folder, or None if the download failed or stalled, since peers have the model too.
+        """Return the model's folder, or None if the download failed or stalled. Peers can supply the model then.
 
-        Unless it `is_needed`, the Hub is not asked, and only a copy in the cache is returned.
-        Raises BadInputError if the repository or revision does not exist or is not accessible.
+        If `is_needed` is false, only the local cache is searched. Raises BadInputError if the repository or revision
+        does not exist or is not accessible.
         """
         doing = "downloading the base" if is_needed else "not downloading the base, because this host has a version"
         try:

@@ -1,4 +1,4 @@
-"""Keep a daemon running on the host's home, unless somebody else does."""
+"""Keep a daemon running on the host's home, unless another process already runs one there."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _log: Final = structlog.get_logger(__name__)
 STOP_S: Final = 10.0
 _POLL_S: Final = 1.0
 _TAKE_OVER_S: Final = 15.0
-"""How long somebody else's daemon must be gone. A service manager that restarts it needs the home to be free."""
+"""How long another process's daemon must be gone before ours starts, so that systemd can restart that one first."""
 _LEAVE_S: Final = 5.0
 """How long `leave` gets to lock the home after it has stopped the daemon."""
 _HUNG_S: Final = 300.0
@@ -88,7 +88,7 @@ class DaemonSupervisor:
             await asyncio.sleep(delay_s)
 
     def _has_version(self) -> bool:
-        """Return whether the stream has a slot. The daemon then has no use for a base to join by."""
+        """Return whether the stream already has a slot on disk, so that the daemon needs no base checkpoint."""
         slots = Config.load(self._home).storage.slot_dir / self._stream
         return any(slots.glob(f"*/{STATE_NAME}"))
 
@@ -137,7 +137,7 @@ class DaemonSupervisor:
 
 
 async def keep_following(client: AsyncClient, streams: list[str]) -> None:
-    """Tell the daemon of an engine's other node which streams it needs, until cancelled. No gateway there does."""
+    """Keep the daemon following `streams` until cancelled. A node above rank 0 has no gateway that registers them."""
     name = f"node-{secrets.token_hex(8)}"
     while True:
         with contextlib.suppress(LocalError):  # the daemon is restarting, or is of a release that follows a fixed list
@@ -146,7 +146,7 @@ async def keep_following(client: AsyncClient, streams: list[str]) -> None:
 
 
 def tell_of_foreign_daemon(stream: str, base: Path | Repository | None) -> None:
-    """Log that the daemon is somebody else's, and what that means for `--base`."""
+    """Log that `serve` uses a daemon that it did not start, and warn that `--base` then has no effect."""
     _log.info("using a daemon that runs already")
     if base is not None:
         _log.warning("--base does not reach that daemon", remedy=f"set stream.{stream}.base in its config.toml")
@@ -164,7 +164,7 @@ def _is_locked(home: Home) -> bool:
 
 
 async def until_tunneled(daemon: AsyncClient) -> None:
-    """Wait until the routers have the last responses of this host's stopped gateways, or the daemon is gone."""
+    """Wait until the daemon's tunnels have delivered the stopped gateways' last responses, or the daemon is gone."""
     with contextlib.suppress(LocalError, TimeoutError):
         while True:
             async with asyncio.timeout(_SILENT_S):

@@ -43,7 +43,7 @@ _HEALTH_S: Final = 60.0
 _RESTART_S: Final = 1.0
 _MAX_RESTART_S: Final = 60.0
 _STABLE_S: Final = 600.0
-"""An engine that has served for this long is restarted without the delay that earlier failures have built up."""
+"""After an engine has served for this long, the delay before a restart goes back to its minimum."""
 _PROGRESS_S: Final = 5.0
 _HOPELESS: Final = (2, keeper.CANNOT_RUN)
 """Exit codes that another start would repeat. Both engines' argument parsers exit with 2."""
@@ -58,33 +58,36 @@ class EngineStartError(DaemonError):
 
 @dataclass(frozen=True, kw_only=True)
 class EngineSettings:
-    """What to start, and when to give up."""
+    """The engine's command, and the limits on its starts."""
 
     command: EngineCommand
     stream: str
     port: int
-    """0 for any."""
+    """The engine's port, or 0 to choose a free one."""
     max_starts: int
     start_timeout_s: float
     hung_s: float
-    """How long a running engine may serve nothing."""
+    """How long a running engine may fail to serve before it is restarted."""
 
 
 @dataclass(frozen=True)
 class _End:
-    """Why one engine process is gone. `planned`: a version needed a new one, or a node has gone."""
+    """Why an engine process has ended.
+
+    A `planned` end does not count as a failure: a version needed a restart, or another node has left.
+    """
 
     why: str
     planned: bool = False
     code: int | None = None
     cause: str = ""
-    """The error line in its output."""
+    """The error line in the engine's output."""
     refused: bool = False
     """A check found that the version does not fit, and `why` names the version."""
     remedy: str = EngineStartError.remedy
     is_remote: bool = False
     partly_loaded: bool = False
-    """The refusal may be the fault of the engine or its options, and no newer version would help then."""
+    """The engine loaded only a part of the model. Its options may be at fault, and then no newer version helps."""
 
     @classmethod
     def of(cls, end: NodeEnd) -> _End:
@@ -104,7 +107,7 @@ def reserve_port(port: int) -> Iterator[int]:
 
 
 class EngineSupervisor:
-    """Runs one engine on `port`, from `folder`. `report` gets a line on what is happening."""
+    """Runs and restarts one engine on `port`, from `folder`. `report` receives status lines for systemd."""
 
     def __init__(
         self,
@@ -200,7 +203,7 @@ class EngineSupervisor:
         end = await first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
         self._tell(f"stopping {command.kind}: {end.why}")
         if not (end.planned or end.refused or end.is_remote) and (other := await self._others.suspect()):
-            end = _End.of(other) if other.code is None else end  # a rank fails when it loses another
+            end = _End.of(other) if other.code is None else end  # our rank exits when another node is lost
         if not (end.planned or end.refused) and (cause := end.cause or await process.cause(command.keys)):
             is_fatal = end.code is not None and self._serving_since_s is None
             cause = cause.replace(f"{self._folder}/", "")
@@ -242,7 +245,7 @@ class EngineSupervisor:
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:
-            if isinstance(error, ForbiddenSetupError) and not self._has_come_up:  # later, a new config may be the cause
+            if isinstance(error, ForbiddenSetupError) and not self._has_come_up:  # after one start, suspect the config
                 why = (error.__cause__ or error).args[0]
                 return _End(why, code=keeper.CANNOT_RUN, refused=True, remedy="")
             partly_loaded = isinstance(error, PartlyLoadedError)

@@ -28,7 +28,7 @@ _MODEL: Final = "serve starts the engine on the stream's current version; to sav
 _ADDRESS: Final = "the engine listens on loopback, and clients use --gateway-listen; --engine-port sets its own port"
 _HTTP: Final = "the gateway needs the engine's plain HTTP API; for TLS, give --tls-cert before '--'"
 OWN_REMEDIES: Final = (_MODEL, _ADDRESS, _HTTP)
-"""They name options that only `serve` has."""
+"""The remedies that name options which only `serve` has."""
 _CONFLICTS: Final = {
     **dict.fromkeys(("model", "model-path", "model-tag", "model-weights", "delete-ckpt-after-loading"), _MODEL),
     **dict.fromkeys(("host", "port", "uds"), _ADDRESS),
@@ -41,16 +41,16 @@ _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_insta
 _OFF: Final = frozenset({"false", "no", "off", "none", "null"})
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
 _START_LIMIT: Final = {"vllm": "VLLM_ENGINE_READY_TIMEOUT_S", "sglang": "SGLANG_WARMUP_TIMEOUT"}
-"""The variables with which the engines end a start after ten minutes."""
+"""Each engine's environment variable for its own time limit on a start, which is ten minutes by default."""
 _NODE_LIMITS: Final = {
     "vllm": ("distributed-timeout-seconds", "cpu-distributed-timeout-seconds"),
     "sglang": ("dist-timeout",),
 }
 """The options for how long a rank that has loaded waits for the others."""
 _MIN_LIMIT_S: Final = 1800
-"""The longest of those limits by default. None is lowered."""
+"""The longest default among those limits. It is the minimum, so that `serve` never lowers one."""
 _MAX_LIMIT_S: Final = 2_000_000
-"""vLLM polls for a 32-bit number of milliseconds."""
+"""The largest limit, because vLLM passes it to a poll as a 32-bit number of milliseconds."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class EngineCommand:
         limit_s, given = min(math.ceil(max(start_s, _MIN_LIMIT_S)), _MAX_LIMIT_S), _options(self.arguments)
         names = list(_NODE_LIMITS[self.kind]) if self.placement.count > 1 else []
         if self.kind == "sglang" and not self.has_plugin():
-            names.append("watchdog-timeout")  # only the plugin feeds it during a pause
+            names.append("watchdog-timeout")  # without the plugin, a long pause would trip the watchdog
         added = [word for name in names if name not in given for word in (f"--{name}", str(limit_s))]
         if self.kind == "sglang":
             added += updatable_options(self._support.release, given, os.environ)
@@ -181,7 +181,7 @@ def _check(given: dict[str, list[str]], where: str) -> None:
         why = _CONFLICTS.get(name, "")
         if name == "load-format" and not _OTHER_SOURCES.isdisjoint(map(str.lower, values)):
             why = "the engine must load the version's own files"
-        elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # or cut short
+        elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # abbreviated
             why = f"leave it out: --{option} {REFUSED[option]}"
         if why:
             raise BadInputError(f"the engine's option --{name}{where} cannot be used", remedy=why)

@@ -1,4 +1,4 @@
-"""Pass a process's output on without the gateway's probes, and find in its last lines why it failed."""
+"""Forward an engine's output without the lines for the gateway's probes, and find the error that ended it."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from typing import IO, Final
 from ..engines.probe_log import without_probes
 
 _TAIL_BYTES: Final = 256 << 10
-"""Each rank prints a traceback, and the engine's parent processes add theirs after the one with the cause."""
+"""How much output is kept. The cause may be far from the end, because every process prints a traceback."""
 _LINE_CHARACTERS: Final = 2000
 _CAUSE_CHARACTERS: Final = 400
 _DRAIN_S: Final = 1.0
 _READ_BYTES: Final = 1 << 16
 _LINE_S: Final = 0.1
-"""How long half a line waits for its end. vLLM writes a line's prefix separately, and a progress bar has no end."""
+"""How long to wait for the rest of a partial line. vLLM writes prefixes separately, and progress bars never end."""
 
 _ESCAPE: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _PREFIX: Final = re.compile(r"^(\(\w[^)]* pid=\d+\) ?|\[rank\d+\]: ?|ERROR [\d: -]+\[[^\]]*\] ?|\[\d{4}-[^\]]*\] ?)*")
@@ -28,11 +28,11 @@ _CONSEQUENCE: Final = re.compile(
     r"See root cause above|initialization failed|died during init|EngineDeadError|Connection (closed|reset) by peer"
     r"|^(EOF|BrokenPipe|Cancelled)Error"
 )
-"""What the other processes of an engine raise once one has failed."""
+"""Follow-up errors, which an engine's other processes raise once one has failed."""
 
 
 class Tail:
-    """The end of one process's standard output and standard error, which go on to this process's own."""
+    """Forwards a process's standard output and standard error to ours, and keeps their last part."""
 
     def __init__(self, output: IO[bytes], errors: IO[bytes]) -> None:
         self._kept, self._lock = bytearray(), threading.Lock()
@@ -52,7 +52,7 @@ class Tail:
             thread.join(_DRAIN_S)
 
     def text(self) -> str:
-        """Return what is kept."""
+        """Return the last part of the output."""
         with self._lock:
             return (self._kept + b"\n".join(self._unfinished.values())).decode(errors="replace")
 
@@ -112,7 +112,7 @@ def find_cause(output: str, secrets: Iterable[str] = ()) -> str:
 
 
 def _was_survived(lines: list[str], number: int) -> bool:
-    """Engines print the import errors of optional packages, and go on."""
+    """Return whether the engine went on after this error, as it does after a failed import of an optional package."""
     is_import = lines[number].startswith(("ModuleNotFoundError", "ImportError"))
     return is_import and any(line.startswith("INFO ") for line in lines[number:])
 

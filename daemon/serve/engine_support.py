@@ -33,10 +33,10 @@ with contextlib.suppress(Exception):
         found["has_range"] = bool(importlib.util.find_spec("patchswarm.daemon.engines.release_range"))
 print("\\n" + json.dumps(found))
 """
-"""Prints a `_Found`. It imports neither the engine nor the plugin."""
+"""A script for the engine's Python that prints a `_Found` as JSON. It imports neither the engine nor the plugin."""
 _PROBE_S: Final = 60.0
 _ENGINES: Final = {"vllm": (vllm.SUPPORTED, "/weight_info"), "sglang": (sglang.SUPPORTED, "/update_weight_version")}
-"""Each engine's range, and a route without which the gateway cannot label its weights."""
+"""Each engine's supported releases, and a route without which the gateway cannot label its weights."""
 _FULL: Final = "so every update will be a full reload, and nothing inside the engine is verified"
 _INSTALL: Final = "install this release of patchswarm in the engine's environment"
 

@@ -43,25 +43,25 @@ _REFRESH_S: Final = 1.0
 
 @dataclass(frozen=True, kw_only=True)
 class GroupSettings:
-    """What a node needs if its engine has several."""
+    """The settings of a node whose engine runs on several nodes."""
 
     port: int
     """Where the first node listens for the others."""
     credentials: Credentials
     settings: Mapping[str, str]
-    """What must be equal on all nodes, by the name under which the user sets it."""
+    """The options that must be equal on all nodes, keyed by the names that the user knows."""
     token: GroupToken
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """One rollout host."""
+    """The settings of one rollout host."""
 
     home: Home | None
-    """None if the daemon is not ours to run."""
+    """The home whose daemon `serve` runs, or None if it uses a daemon that runs elsewhere."""
     base: Path | Repository | None
     gateway: GatewayConfig
-    """Its engine's URL and keys are filled in here."""
+    """The gateway's settings. `run` fills in the engine's URL and keys."""
     engine: EngineSettings
     bars: Bars | None
     as_json: bool
@@ -112,7 +112,10 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
 
 @dataclass
 class _Host:
-    """What every node runs. Its tasks end in reverse order, and only after the gateway, whose requests need them."""
+    """The background tasks that every node runs, whatever its rank.
+
+    They end in reverse order, and only after the gateway has stopped, because its requests need them.
+    """
 
     settings: Settings
     client: AsyncClient
@@ -128,7 +131,7 @@ class _Host:
         return task
 
     def start(self, gateway: RunningGateway) -> None:
-        """Run the daemon, if it is ours, and answer signals and the service manager."""
+        """Start the daemon if `serve` runs it, handle signals, and feed systemd's watchdog."""
         settings, stream = self.settings, self.settings.engine.stream
         self.own(self.stop.wait())
         self.own(_feed_watchdog(self.manager, gateway))
@@ -185,7 +188,7 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
         finally:
             for task in aligning:
                 await _end(task)
-            if updater.gate.restarting:  # a start holds its version on the other nodes through the gateway
+            if updater.gate.restarting:  # end the start now: its leases on the other nodes need the gateway
                 running.cancel()
                 await asyncio.wait([running])
 
@@ -207,12 +210,12 @@ async def _keep_fresh(credentials: Credentials, shared: links.Links) -> None:
     while True:
         await asyncio.sleep(_REFRESH_S)
         credentials.refresh()
-        with contextlib.suppress(LocalError):  # whatever needs the link reports it
+        with contextlib.suppress(LocalError):  # the next use of a missing link reports the error
             shared.restore()
 
 
 async def _feed_watchdog(manager: ServiceManager, gateway: RunningGateway) -> None:
-    """The watchdog covers this process. A daemon or an engine that hangs is restarted from here."""
+    """Feed systemd's watchdog while this process responds. `serve` itself restarts a hung daemon or engine."""
 
     async def probe() -> None:
         gateway.status()

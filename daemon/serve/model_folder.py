@@ -51,7 +51,10 @@ def reserve(home: Home | None, stream: str) -> Iterator[Path]:
 
 
 def fill(folder: Path, slot: Path) -> None:
-    """Make `folder` show the version in a leased slot. Raises BadInputError if no engine can start on it."""
+    """Fill `folder` with copies of a leased slot's small files, and links to its weights.
+
+    Raises BadInputError if no engine can start on the version.
+    """
     if not any((slot / name).exists() for name in ("config.json", "params.json")):
         raise BadInputError("it has no config.json", remedy="publish a whole model, as publish_model does")
     # SGLang would skip such tensors and keep its random ones.
@@ -65,7 +68,7 @@ def fill(folder: Path, slot: Path) -> None:
 
 @dataclass(frozen=True)
 class Survey:
-    """What decides whether an engine starts on a version."""
+    """The properties of a version's files that decide whether an engine can start on them."""
 
     fingerprint: str
     """Equal for versions with the same start-up files, tensor names, shapes, dtypes and `has_nan`."""

@@ -27,7 +27,7 @@ from .processes import Processes, child_environment, describe_exit
 
 
 class _Copy(Hold):
-    """Stands in for a lease. Nobody else writes to these files, so it is never lost."""
+    """A private copy with the interface of a lease. Nothing writes to its files, so it is never lost."""
 
     def __init__(self, version: VersionInfo, path: Path) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class _Pulled(msgspec.Struct):
 
 
 class OlderCopy:
-    """Keeps at most one version, beside the engine's `folder`, until its context ends."""
+    """Provides an older version's files. It keeps at most one copy, beside `folder`, until its context ends."""
 
     def __init__(
         self, processes: Processes, client: AsyncClient, stream: str, folder: Path, tell: Callable[[str], None]
@@ -57,7 +57,7 @@ class OlderCopy:
         self._files = self._root / "files"
         self._copy: VersionInfo | None = None
         self._lock = asyncio.Lock()
-        """A leader may ask again while the request that it has cancelled still cleans up."""
+        """Serializes requests, since the leader may repeat one while its cancelled predecessor still cleans up."""
 
     async def __aenter__(self) -> Self:
         await self._remove()
@@ -97,7 +97,7 @@ class OlderCopy:
         return cast("AsyncLease", _Copy(self._copy, self._files))
 
     async def keep_only(self, manifest: str) -> None:
-        """Give the space back unless the copy is of this version."""
+        """Delete the copy unless it is of the version with this manifest."""
         if self._copy is not None and self._copy.manifest != manifest:
             await self._remove()
 

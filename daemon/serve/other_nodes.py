@@ -1,4 +1,4 @@
-"""Define what the engine's supervisor needs of the other nodes."""
+"""Define the interface through which the engine's supervisor drives the engine's other nodes."""
 
 from __future__ import annotations
 
@@ -24,32 +24,41 @@ class NodeEnd:
 
     why: str
     code: int | None = None
-    """Its engine's exit code, or None if the node itself has left or failed, which says nothing of the version."""
+    """The exit code of that node's engine, or None if the node itself left or failed. Then no version is to blame."""
     cause: str = ""
     """The error line in that engine's output."""
 
 
 class OtherNodes:
-    """The other nodes of an engine that has none. `Leader` has the real ones."""
+    """The implementation for an engine on a single node. `Leader` overrides it for several nodes."""
 
     served = ""
-    """The manifest that the running engine has served last. No node needs its copy of another version any more."""
+    """The manifest that the engine served last. Nodes may delete their copies of other versions."""
 
     def awaited(self, version: Order) -> tuple[str, bool] | None:
-        """Name a node that is absent or lacks this version, and say whether that text is a figure of progress."""
+        """Return a status line about a node that is absent or lacks this version, or None if all are ready.
+
+        The flag says whether the line is a progress figure, which changes often.
+        """
         del version
         return None
 
     def common_files(self, own: int) -> int | None:
-        """Return the oldest version that the files on all nodes can have, or None if that is not known."""
+        """Return the oldest version to which all nodes can bring their files, or None if that is not known."""
         return own
 
     def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
-        """Lease a version that is `on_demand`, or else the current one, on all nodes. Entering raises LocalError."""
+        """Return a context that leases a version on all nodes. Entering it raises LocalError.
+
+        It leases `version` if that is rebuilt on demand, and otherwise whichever version is current by then.
+        """
         return client.lease(version.stream, version.version if version.on_demand else None, attached=True)
 
     def restoring(self, stream: str, version: Applied, own: Restore) -> AbstractAsyncContextManager[AsyncLease]:
-        """Return a context that holds an older version on all nodes, and here with `own`. It raises LocalError."""
+        """Return a context that leases an older version on all nodes. Entering it raises LocalError.
+
+        `own` provides the files on this node.
+        """
         del stream
         return own(version)
 

@@ -1,4 +1,4 @@
-"""Read this node's place in its engine from the engine's own options."""
+"""Read the number of nodes, this node's rank and the first node's address from the engine's options."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _OWN_SERVERS: Final = (
     "data-parallel-rank",
     "dpn",
 )
-"""With these, vLLM runs an API server on each node."""
+"""The options with which vLLM runs an API server on each node."""
 
 Options = Mapping[str, list[str]]
 
@@ -35,7 +35,7 @@ class Placement:
 
     @classmethod
     def of(cls, kind: str, given: Options) -> Placement:
-        """Read the values of each option. Raises BadInputError."""
+        """Build the placement from the engine's parsed options. Raises BadInputError."""
         count, rank = _number(given, 1, "nnodes", "n"), _number(given, 0, "node-rank", "r")
         if not 0 < count <= MAX_NODES:
             raise BadInputError(f"the engine's --nnodes is {count}", remedy=f"give 1 to {MAX_NODES}")
@@ -68,7 +68,10 @@ class Placement:
 
     @property
     def listen_host(self) -> str:
-        """Where a node listens for the others. The leader's name may not resolve yet, or may mean loopback there."""
+        """The address on which a node listens for the others: a wildcard, unless the leader is on loopback.
+
+        The leader's name is not used, because it may not resolve yet, or may resolve to loopback on the leader.
+        """
         try:
             if ipaddress.ip_address(host := "127.0.0.1" if self.leader == "localhost" else self.leader).is_loopback:
                 return host
@@ -91,7 +94,7 @@ def _host(address: str) -> str:
 
 
 def _value(given: Options, name: str, *aliases: str) -> str | None:
-    """Both engines accept an option that is cut short."""
+    """Return an option's value, or None. Abbreviated names match too, because both engines accept them."""
     found = [values for key, values in given.items() if key in aliases or (len(key) > 3 and name.startswith(key))]
     return " ".join(found[-1]) if found else None
 

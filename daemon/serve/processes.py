@@ -1,4 +1,4 @@
-"""Start child processes under a keeper, so that nothing is left of them however they or this process end."""
+"""Start each child under a `keeper` process, which kills all its descendants when the child or this process ends."""
 
 from __future__ import annotations
 
@@ -75,12 +75,12 @@ class Process:
 
 
 class Processes:
-    """Starts all children of this process. If a keeper is killed, its orphans come here and are killed too."""
+    """Starts all children of this process. If a keeper is killed, this process adopts its orphans and kills them."""
 
     def __init__(self) -> None:
         keeper.adopt_orphans()
         self._spared = keeper.children()
-        """The keepers, and children that a shell started before it became this process."""
+        """The children that are not orphans: the keepers, and any that a shell started before it ran `exec`."""
 
     @contextlib.asynccontextmanager
     async def run(
@@ -118,6 +118,6 @@ class Processes:
         self._spared.discard(child.pid)
         assert child.stdin is not None
         child.stdin.close()
-        while code < 0 and keeper.kill_children(self._spared):  # noqa: ASYNC110 -- as above
+        while code < 0 and keeper.kill_children(self._spared):  # noqa: ASYNC110 -- as in `Process.wait`
             await asyncio.sleep(_POLL_S / 10)
         await process.drain()

@@ -1,9 +1,10 @@
-"""Decide what follows a failed start: another try, the last good version, a wait for a newer version, or the end.
+"""Decide what follows a failed start: a retry, the last good version, a wait for a newer version, or an exit.
 
-Invariant: only failures that are the host's count towards `max_starts`, so no version ends `serve`. A failure is the
-host's if an engine has started on the same version, here or elsewhere, or if the error is about the host. That a
-version was served shows nothing, because an update loads weights on which a warm-up fails. A host on which no engine
-has started yet is blamed unless the error, the weights or another host point at the version.
+Invariant: only failures that are blamed on the host count towards `max_starts`, so a bad version never ends `serve`.
+
+The host is blamed if an engine has started on the same version, here or elsewhere, or if the error is about the host.
+It is not enough that the version was served, because an update accepts weights on which a start's warm-up would fail. A
+host on which no engine has started yet is blamed unless the error, the weights or another host point at the version.
 
 There is no I/O and no clock here.
 """
@@ -38,11 +39,11 @@ _HOST: Final = re.compile(
     r"|Failed to infer device type|Free memory on device|out of memory|No space left|Address already in use"
     r"|ModuleNotFoundError|ImportError"
 )
-"""Errors that no values of weights cause. Another config may cause some of them."""
+"""Errors that point at the host, and never at the weights' values. A changed config can cause some of them."""
 
 
 class HostBrokenError(Exception):
-    """The host has had all of its starts, and there is no older version to try."""
+    """The host has used up `max_starts`, and there is no older version to try."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +53,7 @@ class Failure:
     version: Applied
     why: str
     fingerprint: str = ""
-    """Of the version's files. It is empty if the version was refused in an update, and no start was tried."""
+    """The version's `Survey.fingerprint`, or "" if an update refused it and no start was tried."""
     has_nan: bool = False
     certain: bool = False
     """A check found the fault in the version."""
@@ -82,16 +83,16 @@ class Elsewhere:
 
 
 class Starts:
-    """The starts of one engine."""
+    """Tracks one engine's failed starts, and blames each on the host or on the version."""
 
     def __init__(self, max_starts: int) -> None:
         self.failure: Failure | None = None
         """The failure on the newest version that was tried, until that version or a later one is served."""
         self.retry_at_s = 0.0
         self.blames_host = False
-        """Whether the last failure was the host's."""
+        """Whether the last failure was blamed on the host."""
         self.host_failures = 0
-        """Since the engine last served."""
+        """The number of failures blamed on the host since the engine last served."""
         self._max_starts, self._hopeless = max_starts, False
         self._tries = 0
         self._fell_back = False
@@ -99,14 +100,14 @@ class Starts:
         self._started: Applied | None = None
         self._fingerprint = ""
         self._good: deque[Applied] = deque(maxlen=2)
-        """Served here. The last one may be what made the engine crash."""
+        """The last two versions served here. Two are kept, because the newer one may have crashed the engine."""
         self._guess: Applied | None = None
         self._useless: deque[Applied] = deque(maxlen=8)
         self._older_failed = False
 
     @property
     def exhausted(self) -> bool:
-        """Whether the host has had all of its starts. It may still try an older version once."""
+        """Whether the host has used up its starts. It may still try an older version once."""
         return self.blames_host and (self._hopeless or self.host_failures >= self._max_starts)
 
     @property
@@ -119,7 +120,7 @@ class Starts:
         self._started, self._fingerprint = version, fingerprint
         if self.failure and self.failure.fingerprint and version.order < self.failure.version.order:
             self.retry_at_s, self._fell_back = now_s + _MAX_RETRY_S, True
-        else:  # a version that was only refused in an update is the new engine's to judge
+        else:  # the new engine may accept a version that the last one refused in an update
             self.failure = None
 
     def served(self, version: Applied) -> None:
@@ -131,7 +132,7 @@ class Starts:
             self.failure = None
 
     def refused(self, version: Applied, why: str, now_s: float) -> None:
-        """Record that the engine had refused an update to a version before it ended."""
+        """Record that the last engine refused an update to a version, so that the next start avoids it."""
         known = [*self._good, *([self.failure.version] if self.failure else [])]
         if all(version.order > each.order for each in known):
             self.failed(Failure(version=version, why=why, certain=True), Elsewhere(), now_s)
@@ -155,16 +156,19 @@ class Starts:
             is_final = failure.certain or failure.hopeless or self.exhausted
             self._tries = self._tries if self.is_like_failed(failure.version, failure.fingerprint) else 0
             is_plausible = elsewhere.served and not failure.suspects_values and self._is_like_started(failure)
-            tries = max(_TRIES, self._max_starts) if is_plausible else _TRIES  # a passing fault should cost no fallback
+            tries = (
+                max(_TRIES, self._max_starts) if is_plausible else _TRIES
+            )  # retry a transient fault before a fallback
             self._tries = max(self._tries + 1, tries if is_final else 0)
             delay_s = doubled(_RETRY_S, self._tries - tries, _MAX_RETRY_S) if self._tries >= tries else 0.0
             self.failure, self.retry_at_s, self._fell_back = failure, now_s + delay_s, False
             self._guess = elsewhere.older or self._guess or elsewhere.previous
 
     def avoids(self, version: Applied, fingerprint: str, now_s: float) -> bool:
-        """Return whether an older version is the better one to start on now.
+        """Return whether the next start should skip `version` and use an older one.
 
-        After a fallback, any newer version is tried, because `Turns` decides how often the engine is stopped for one.
+        After a fallback, only the failed version itself is skipped, because `Turns` already limits how often the engine
+        is restarted for newer ones.
         """
         if self.exhausted:
             return True
@@ -187,7 +191,7 @@ class Starts:
 
     def _is_hosts(self, failure: Failure, elsewhere: Elsewhere) -> bool:
         names_host = bool(_HOST.search(failure.why))
-        if failure.suspects_values and not names_host:  # a warm-up that samples need not fail on them every time
+        if failure.suspects_values and not names_host:  # diverged weights may fail only some warm-ups
             return False
         if failure.version == self._started:
             return True
@@ -201,6 +205,6 @@ class Starts:
         return self._is_like_started(failure) and (elsewhere.started or names_host)
 
     def _clears_version(self, failure: Failure, elsewhere: Elsewhere) -> bool:
-        """Return whether a failure of the host would surely repeat on an older version."""
+        """Return whether the host's failure would surely repeat on an older version, so that a fallback is useless."""
         is_usual = elsewhere.served or failure.fingerprint == self._fingerprint
         return failure.version == self._started or (is_usual and bool(_HOST.search(failure.why)))

@@ -1,4 +1,4 @@
-"""Run a trainer's command beside a daemon, on a node that a scheduler has lent to its job."""
+"""Run a trainer's command beside a daemon, on a node that a scheduler such as Slurm has allocated to the job."""
 
 from __future__ import annotations
 
@@ -47,10 +47,11 @@ class StrandedError(DaemonError):
 
 @dataclass(frozen=True)
 class Seat:
-    """A task's hold on a home. A job's first task on a node owns the home and runs its daemon, and others are guests.
+    """One task's locks on a daemon's home.
 
-    The owner locks `owner`, which names the job until all its versions have left the node. Each guest has a shared
-    lock on `guests`.
+    A job's first task on a node owns the home and runs its daemon. It holds an exclusive lock on the file `owner`,
+    which contains the job's name until other nodes have all of the job's versions. The job's other tasks on the node
+    are guests, and each holds a shared lock on the file `guests`.
     """
 
     home: Home
@@ -98,7 +99,7 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
 
 
 def free_memory(home: Home) -> None:
-    """Move a stopped daemon's shares to disk, since the node's next job may be someone else's."""
+    """Move a stopped daemon's part of the weights from RAM to disk, since the node's next job may need the RAM."""
     for share in filter(Path.is_symlink, home.root.glob("slots/.shares/*")):
         from ...storage.shares.baseline import leave_ram  # brings numba
 
@@ -116,7 +117,7 @@ def _delete_unused(folder: Path) -> None:
         if not found.st_size and time.time() > found.st_mtime + _UNUSED_S and home.root.exists():
             with contextlib.suppress(DaemonError, OSError), home.lock():
                 _log.info("deleting an unused home", home=str(home.root))
-                home.root.rename(owner.with_suffix(".deleted"))  # so that a kill leaves no half of a home
+                home.root.rename(owner.with_suffix(".deleted"))  # so that a kill leaves no partly deleted home
     for path in folder.glob("train-*.deleted"):
         shutil.rmtree(path, ignore_errors=True)
 
@@ -136,7 +137,7 @@ def _is_held(file: IO[str]) -> bool:
 
 
 class Training:
-    """One task of a job. Signals go to its command, so that the daemon outlasts a last publish."""
+    """Runs one task of a job. Signals go only to its command, so that the daemon stays up for a last publish."""
 
     def __init__(self, seat: Seat, stream: str, command: Sequence[str], linger_s: float) -> None:
         self._seat = seat
@@ -176,7 +177,7 @@ class Training:
         elif self._child.poll() is None:
             if number != signal.SIGINT or not _is_in_foreground():  # a terminal sends Ctrl-C to the command too
                 self._child.send_signal(number)
-        elif number == signal.SIGINT:  # not SIGTERM, which schedulers repeat, and follow with SIGKILL
+        elif number == signal.SIGINT:  # a scheduler's repeated SIGTERM must not cut the hand-off short
             self._stopped_by = number
 
     async def _run_command(self) -> int:
@@ -196,7 +197,7 @@ class Training:
         return code if code >= 0 else 128 - code
 
     async def _until_entered(self) -> None:
-        """Wait until the daemon runs and the head has numbered the job. Raises the head's refusal."""
+        """Wait until the daemon runs and the head has assigned the job its number. Raises the head's refusal."""
         answers_s = time.monotonic()
         while not self._stopped_by:
             try:

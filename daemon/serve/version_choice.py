@@ -1,6 +1,6 @@
-"""Choose the version for each start of the engine, and tell the gateway and the fleet of one that fails.
+"""Choose the version for each start of the engine, and report a failed version to the gateway and the fleet.
 
-`starts` decides. This module asks the daemon, reads the files, and waits.
+The decisions are in `starts`. This module does their I/O: it asks the daemon, reads the files, and waits.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from .weights import Bars, lease_current, release
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.25
 _OLD_TRIES: Final = 2
-"""After so many failed starts on files that are behind, they are rebuilt."""
+"""After this many failed starts on files of an older version, the files are rebuilt to the current one."""
 _REFUSAL: Final = re.compile(r"version ([0-9]+) cannot")
 
 
@@ -47,7 +47,10 @@ def version_of(lease: AsyncLease) -> Applied:
 
 
 class VersionChoice:
-    """Each start calls `lease` and `check`, and then `failed`, or `came_up` and `served`."""
+    """Picks and leases the version for each start, and records the outcome.
+
+    Each start calls `lease` and `check`. It then calls `failed`, or else `came_up` and `served`.
+    """
 
     def __init__(
         self,
@@ -68,13 +71,13 @@ class VersionChoice:
         self._starts, self._client, self._stream, self._updater = starts, client, stream, updater
         self._copy, self._tell, self._bars, self._others = copy, tell, bars, others
         self._survey = Survey("", {})
-        """Of the version that is being started."""
+        """The survey of the version that is being started."""
         self._refused: object = None
-        """The last refusal in an update of which `starts` has been told."""
+        """The last refused update that was passed on to `starts`."""
         self._unproven: Applied | None = None
         """The version on which the engine has come up, until it serves."""
         self._last: tuple[StartupFiles, Survey] | None = None
-        """What the last engine came up on."""
+        """The start-up files and the survey of the last successful start."""
 
     async def lease(self, holds: contextlib.AsyncExitStack) -> AsyncLease:
         """Lease the version to start on into `holds`, however long that takes. Raises HostBrokenError."""
@@ -110,7 +113,10 @@ class VersionChoice:
                     await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
 
     async def _old_files(self, own: Backlog, is_blocked: bool) -> VersionInfo | None:
-        """Return the files as they are, unless they have to be rebuilt before the start. Raises LocalError."""
+        """Return the older version in the slot if the engine can start on it, or None if a rebuild must come first.
+
+        If the engine has to catch up by deltas before it serves, this sets `least`. Raises LocalError.
+        """
         self.least, policy = None, self._updater.old_files
         number = self._others.common_files(own.start.version)
         if number is None or not own.end.on_demand or self._starts.failure or self._old_failures >= _OLD_TRIES:
@@ -123,11 +129,15 @@ class VersionChoice:
                 return None
             self.least = backlog.end
         elif not (is_blocked and only_weights_change(backlog)) or identity(backlog.start).order < self._last_served:
-            return None  # otherwise it serves them until the other reader has finished
+            return None  # old files are served only while another reader prevents a rebuild
         return msgspec.structs.replace(backlog.start, on_demand=True)  # some nodes may have to rebuild up to it
 
     def ended(self, failure: Failure) -> None:
-        """Record why an engine that served has ended. Diverged weights show only in a start on those very weights."""
+        """Record why an engine ended after it had served.
+
+        If the weights may have diverged, the next start uses rebuilt files, because only a start on those very weights
+        can confirm that.
+        """
         if failure.suspects_values:
             self._old_failures = _OLD_TRIES
 
@@ -143,7 +153,7 @@ class VersionChoice:
     async def failed(self, failure: Failure) -> None:
         """Record a failed start, and report it as a refusal of the version unless it is the host's fault."""
         starts = self._starts
-        if self.least and not failure.unrunnable:  # it says nothing of the current version, such as a rollback
+        if self.least and not failure.unrunnable:  # the current version may still work, as after a rollback
             self._old_failures += _OLD_TRIES if failure.certain or failure.hopeless or self._survey.has_nan else 1
             _log.warning("the start on files that are behind has failed", stream=self._stream, reason=failure.why)
             return
@@ -175,7 +185,10 @@ class VersionChoice:
         self._others.served = version.manifest
 
     def _report(self, failure: Failure | None, older: Applied | None = None) -> None:
-        """Refuse the failed version. An engine on an `older` one is not stopped for those in between either."""
+        """Tell the gateway which versions not to load. None clears the list.
+
+        These are the failed version and all between `older` and it, so that none of them restarts the engine.
+        """
         refused = {}
         if failure is not None:
             held = map(identity, self._updater.context.model.held)
@@ -204,7 +217,7 @@ class VersionChoice:
                     return
 
     async def _await_unlike(self, seen: Applied) -> None:
-        """Wait for a version with another fingerprint than the failed one."""
+        """Wait for a version whose fingerprint differs from that of the failed one."""
         while True:
             await self._await_other(seen)
             with contextlib.suppress(LocalError):
@@ -227,7 +240,7 @@ class VersionChoice:
         serving = {each.serving for each in ready if each.serving is not None}
         older = [each for each in known if each.epoch == version.epoch and each.version < version.version]
         refused = {int(found[1]) for host in hosts if host.node != own and (found := _REFUSAL.search(host.problem))}
-        newest = max(serving, default=-1)  # later versions share a fault until one is served, and not all are tried
+        newest = max(serving, default=-1)  # a refusal above this also counts against the later versions
         return Elsewhere(
             served=newest >= version.version,
             started=any((each.serving, each.method) == (version.version, "start") for each in ready),

@@ -1,4 +1,4 @@
-"""Wait until the daemon has the stream's current version, and tell how far it is."""
+"""Wait until the daemon has the stream's current version, and report the progress."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from ..config.units import format_size
 from .other_nodes import OtherNodes
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
-"""Opens a display that takes a stage's name, the bytes done and the bytes in all."""
+"""Opens progress bars. Their callback takes a stage's name, the bytes done and the total bytes."""
 Older = Callable[[Backlog, bool], Awaitable[VersionInfo | None]]
-"""Returns files that are behind, if the engine should start on them. It is told whether another reader keeps them."""
+"""Returns the older version in the slot if the engine should start on it, or else None.
+
+Its second argument says whether another reader's lease prevents a rebuild.
+"""
 
 _BUSY_S: Final = 3.0
-"""A reader that keeps the files for this long is taken for another engine's load, which is not worth waiting for."""
+"""A lease that lasts this long is assumed to be another engine's load, which is too slow to wait for."""
 _POLL_S: Final = 0.25
 _HEAR_S: Final = 5.0
-"""How long a daemon that has just started gets to learn that its version is old."""
+"""How long to wait for a newly started daemon to hear of newer versions from its peers."""
 _STALLED_S: Final = 60.0
 _DOING: Final = {
     StreamState.FETCHING: "fetching",
@@ -45,9 +48,10 @@ async def lease_current(
 ) -> AsyncLease:
     """Lease the stream's current version, or the `older` one, on all nodes into `holds`, however long that takes.
 
-    `tell` gets what it waits for, and whether that is a figure of progress.
-    A host that is behind first catches up with the version that was the latest then. It does not chase later ones, and
-    it settles for what it has if the download stalls, or if other readers leave no slot for the update.
+    `tell` receives status lines, each with a flag that marks frequent progress figures.
+
+    A host that is behind first catches up with the version that was the latest when the wait began, and ignores later
+    ones. It takes the version that it has if the download stalls, or if other readers leave no slot for the update.
     """
     goal = _Goal()
     with contextlib.ExitStack() as display:
@@ -84,7 +88,7 @@ async def lease_current(
 
 
 async def release(holds: contextlib.AsyncExitStack) -> None:
-    """Release leases, even if they were lost: nothing that was read under them is served."""
+    """Release leases, and ignore the error for a lost one. Nothing that was read under such a lease is served."""
     with contextlib.suppress(LocalError):
         await holds.aclose()
 

@@ -11,7 +11,7 @@ from ...pki.identity import NODE_CERTIFICATE, NODE_KEY, Identity
 
 
 class Credentials:
-    """A node's certificate, in contexts that demand one of the other side too. Raises HomeError."""
+    """A node's TLS contexts for mutual authentication. The constructor raises HomeError."""
 
     def __init__(self, home: Home) -> None:
         own = Identity.load(home)

@@ -1,6 +1,7 @@
-"""Tell the nodes of an engine from the cluster's other members. Whoever has a rank can stop the engine.
+"""Admit only an engine's own nodes to its ranks, because any node with a rank can stop the engine.
 
-Only a secret can do that: a member chooses its own site, and a whole fleet may share one join token.
+This needs a shared secret. Nothing else sets those nodes apart from the cluster's other members: a member chooses its
+own site, and a whole fleet may share one join token.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class GroupToken:
         return cls(os.fsencode(text.strip()))
 
     def proof(self, node: str) -> str:
-        """Return what shows that a node has the secret, or "". TLS proves the node's ID, so no other can use it."""
+        """Return an HMAC of the node's ID, or "" without a secret. TLS proves that ID, so no other node can use it."""
         return hmac.digest(self.secret, f"patchswarm rank 1\0{node}".encode(), "sha256").hex() if self.secret else ""
 
     def admits(self, node: str, proof: str) -> bool:

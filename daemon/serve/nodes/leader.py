@@ -46,28 +46,28 @@ from .roster import Roster
 _log: Final = structlog.get_logger(__name__)
 
 _LATE_S: Final = 1.5 * REPORT_S
-"""After this long without a report, a member's port is tried."""
+"""After this long without a report, the leader tests whether the member's port still accepts connections."""
 _QUIET_S: Final = 6 * REPORT_S
 """A member that has not reported for this long may be gone."""
 _BEHIND_S: Final = 5.0
-"""How long a member may lack a version that this node has, before it is named."""
+"""How long a member may lag behind this node's version before the gateway's status names it."""
 _STOP_S: Final = 20.0
 _POLL_S: Final = 0.1
 _BODY_BYTES: Final = 16384
 
 
 class Seat(Member):
-    """One rank above 0, and the member that has it."""
+    """The leader's record of one rank above 0, and of the member node that currently fills it."""
 
     def __init__(self, rank: int) -> None:
         super().__init__(f"node {rank}", url="")
         self.rank = rank
         self.report: Report | None = None
         self.refusal = ""
-        """Why the last claim to the empty seat was refused."""
+        """Why the last node that asked for this rank was refused."""
         self.node = ""
         self.ordered = ""
-        """The start that the answer to its last report named."""
+        """The `Order.start` that was last sent to the member."""
         self.is_gone = False
         """Whether its port has refused a connection since its last report."""
         self._address = ""
@@ -81,7 +81,7 @@ class Seat(Member):
 
     @property
     def silence(self) -> str:
-        """Says that the member is out of contact, or ""."""
+        """A sentence that says how the member is out of contact, or "" if it is in contact or has never joined."""
         if self.report is None or not (self.is_gone or self.silent_s > _QUIET_S):
             return ""
         return f"{self.name} {'has left' if self.report.leaving else 'is gone' if self.is_gone else 'does not answer'}"
@@ -93,7 +93,7 @@ class Seat(Member):
 
     @property
     def may_run(self) -> bool:
-        """Whether it runs a process, or has been told to and has not reported since."""
+        """Whether the member may be running the engine: it says so, or has not yet confirmed an order to start."""
         return self.report is not None and (self.report.running or self.ordered not in {"", self.report.start})
 
     def hear(self, node: str, report: Report, address: str) -> None:
@@ -114,7 +114,7 @@ class Seat(Member):
                 self.is_gone = await _refuses(self._address, report.port) and report is self.report
 
     def is_open_to(self, node: str, report: Report) -> bool:
-        """Return whether a claim may have the seat. No other node can push out one that is in contact."""
+        """Return whether a reporting node may take this rank. It cannot replace a member that is still in contact."""
         if self.report is None or self.is_gone or (node, report.life) == (self.node, self.report.life):
             return True
         return self.silent_s > (_QUIET_S if node == self.node or self.report.leaving else SILENT_S)
@@ -133,7 +133,7 @@ class Seat(Member):
         return f"{self.name} is stopping" if self.report.leaving or self.may_run else ""
 
     async def until_committed(self, version: VersionInfo) -> None:
-        """Wait for as long as the member is in contact. Raises GroupNotReadyError."""
+        """Wait until the member has committed a version. Raises GroupNotReadyError if it stops reporting."""
         while self.lacks((version.epoch, version.version)):
             self._news.clear()
             try:
@@ -154,7 +154,10 @@ async def _refuses(address: str, port: int) -> bool:
 
 
 class Leader(OtherNodes):
-    """The first node's side. Give `seats` to the gateway, run their `watch`, and enter `leading`."""
+    """Coordinates an engine's other nodes from rank 0.
+
+    Give `seats` to the gateway, run each one's `watch`, and enter `leading`.
+    """
 
     def __init__(
         self,
@@ -172,7 +175,7 @@ class Leader(OtherNodes):
         self._links, self._roster, self._grace_s = links, Roster(client, credentials.node), grace_s
         self._order = Order()
         self._lives: dict[int, str] = {}
-        """The members on which the version for the current start is held."""
+        """By rank, the `Report.life` of each member on which the current start's version was leased."""
         self._updater: Updater
 
     @contextlib.asynccontextmanager
@@ -244,7 +247,10 @@ class Leader(OtherNodes):
         return next(((f"waiting for {text}", True) for text in behind), None)
 
     def common_files(self, own: int) -> int | None:
-        """Return the version of the newest files, since files only go forwards. A node of 0.3.0 reports none."""
+        """Return the newest version that any node's files have, since files cannot be rebuilt backwards.
+
+        Returns None unless every member has reported one. A node of 0.3.0 does not.
+        """
         known = self._files()
         return max(own, *known) if len(known) == len(self.seats) else None
 
@@ -252,7 +258,10 @@ class Leader(OtherNodes):
         return [seat.report.files for seat in self.seats if seat.report and seat.report.files is not None]
 
     async def align_files(self) -> None:
-        """While the engine serves, have all nodes follow one that has rebuilt its files, so that no start waits."""
+        """Keep all nodes' files on the same version while the engine serves, until cancelled.
+
+        When one node has rebuilt its files, the others rebuild too, so that a restart need not wait for that.
+        """
         model, tried = self._updater.context.model, ""
         while True:
             await asyncio.sleep(REPORT_S)
@@ -267,12 +276,15 @@ class Leader(OtherNodes):
                         pass
 
     def holding(self, client: AsyncClient, version: VersionInfo) -> AbstractAsyncContextManager[AsyncLease]:
-        """Hold the version on all nodes, which rebuild it at the same time. A hold that fails is a lease that fails."""
+        """Return a context that leases the version on all nodes, which rebuild it in parallel.
+
+        A failure on any node raises LocalError, so callers can treat it like a failed local lease.
+        """
         del client
         return self._holding(version, None)
 
     def restoring(self, stream: str, version: Applied, own: Restore) -> AbstractAsyncContextManager[AsyncLease]:
-        """Hold an older version on all nodes, which restore it at the same time. A node of 0.3.0 refuses that."""
+        """Return a context that restores an older version on all nodes in parallel. A node of 0.3.0 refuses that."""
         info = VersionInfo(
             stream=stream,
             epoch=version.epoch,
@@ -294,7 +306,7 @@ class Leader(OtherNodes):
             raise LocalError(error.args[0], remedy=error.remedy) from None
 
     def folder(self, own: Path) -> Path:
-        """Link the start folder."""
+        """Link the start folder at the path that is the same on all nodes, and return that path."""
         return self._links.put(FOLDER, own)
 
     @contextlib.asynccontextmanager
@@ -315,7 +327,10 @@ class Leader(OtherNodes):
                 await asyncio.sleep(_POLL_S)
 
     async def ended(self) -> NodeEnd:
-        """Wait for the end of a member's part. If it leaves in order, running requests get their grace period first."""
+        """Wait until a member's engine process ends or the member is lost, and return why.
+
+        If the member is stopping cleanly, running requests get their grace period first.
+        """
         while not (end := next(filter(None, map(self._end_of, self.seats)), None)):
             why = next((seat.silence for seat in self.seats if seat.silence), "")
             if why != self._updater.state.why(Fault.NODE):
@@ -327,7 +342,7 @@ class Leader(OtherNodes):
         return end
 
     async def suspect(self) -> NodeEnd | None:
-        """Wait for one more report from each member, and return the end of one that has gone."""
+        """Wait for a fresh report from each member, and return why one has ended, or None if none has."""
         began_s = time.monotonic()
         while waiting := [seat for seat in self.seats if seat.silent_s > time.monotonic() - began_s - REPORT_S]:
             if silence := next((seat.silence for seat in waiting if seat.silence), ""):

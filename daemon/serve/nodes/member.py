@@ -44,11 +44,11 @@ _ANSWER_S: Final = 10.0
 _ANSWER_BYTES: Final = 16384
 _SAME_SETTINGS: Final = "give every node the same options, and the same storage.rebuild in its home's config.toml"
 _DRAINED_S: Final = 4.0
-"""How much longer than the grace period the leader gets to order the stop."""
+"""How long after the grace period a leaving member still waits for the leader's order to stop."""
 
 
 class _Response(aiohttp.ClientResponse):
-    """Keeps the other side's node ID, because a short response gives its connection back at once."""
+    """A response that records the peer's node ID early, since a short one releases its connection at once."""
 
     node = ""
 
@@ -59,7 +59,7 @@ class _Response(aiohttp.ClientResponse):
 
 
 class MemberNode:
-    """A node with a rank above 0. It needs a gateway with the settings from `gateway`, for the leader's holds."""
+    """A node with a rank above 0. Run a gateway with the settings from `gateway`, for the leader's leases."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class MemberNode:
         self._ordered, self._changed, self._idle = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     def gateway(self, given: GatewayConfig) -> GatewayConfig:
-        """Return the settings of the gateway that holds versions for the leader."""
+        """Return the settings of a gateway without an engine, which only takes leases for the leader."""
         return GatewayConfig(
             engine="none",
             listen=(self._command.placement.listen_host, 0),
@@ -148,7 +148,10 @@ class MemberNode:
                 await asyncio.sleep(REPORT_S)
 
     async def keep_contact(self, port: int) -> None:
-        """Report and take orders until cancelled. `port` is the gateway's. Raises BadInputError if refused for good."""
+        """Send reports to the leader and follow its orders, until cancelled.
+
+        `port` is that of this node's gateway. Raises BadInputError if the leader refuses this node permanently.
+        """
         self._update(port=port)
         connector = aiohttp.TCPConnector(ssl=self._credentials.client, use_dns_cache=False)
         timeout, heard_s = aiohttp.ClientTimeout(_ANSWER_S), time.monotonic()

@@ -15,7 +15,7 @@ from ...gateway.version_policy import Order as Version
 PATH: Final = "/patchswarm/nodes"
 REPORT_S: Final = 0.5
 SILENT_S: Final = 60.0
-"""After this long without contact, each side gives the other up. A restart of a large engine costs far more."""
+"""After this long without contact, each side counts the other as lost. It is long because a restart is costly."""
 MAX_TEXT: Final = 400
 
 _Word = Annotated[str, msgspec.Meta(max_length=256, pattern=r"^[ -~]*\Z")]
@@ -30,19 +30,19 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Random ID of its `serve` process."""
     host: _Word
     settings: dict[_Word, _Word]
-    """What must be equal on all nodes, by the name under which the user sets it."""
+    """The options that must be equal on all nodes, keyed by the names that the user knows."""
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    """Where it takes the leader's requests to hold a version."""
+    """The port on which the member accepts the leader's requests to lease a version."""
     token: _Word
     """The bearer token for those requests."""
     version: Version | None = None
-    """The newest that is committed there."""
+    """The newest version that the member has committed."""
     files: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None = None
     """The version of its files, if it rebuilds them on demand."""
     state: _Text = ""
     """Why it does not have the latest version, or ""."""
     start: _Word = ""
-    """The start whose process it runs, or last ran."""
+    """The `Order.start` of the engine process that the member runs, or ran last."""
     running: bool = False
     code: int | None = None
     """The exit code of that process, if it has ended by itself."""
@@ -50,7 +50,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     leaving: bool = False
     """It was told to stop, and waits for the leader to drain the engine."""
     proof: _Word = ""
-    """Shows that it has the secret of the engine's nodes."""
+    """The member's `GroupToken.proof`."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +62,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     manifest: _Word = ""
     """The version to start on, which the leader holds on the member."""
     served: _Word = ""
-    """The manifest that this start has served last."""
+    """The manifest that the running engine served last."""
 
 
 class Refusal(msgspec.Struct, frozen=True):

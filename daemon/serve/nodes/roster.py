@@ -18,7 +18,10 @@ _ASK_S: Final = 1.0
 
 
 class Roster:
-    """The nodes that the daemon of the node `own` knows. While it is down, its last answer stands."""
+    """Caches the cluster's members as the local daemon knows them. `own` is this node's ID.
+
+    While the daemon is down, its last answer stays valid.
+    """
 
     def __init__(self, client: AsyncClient, own: str) -> None:
         self._client, self._own = client, own
@@ -32,12 +35,12 @@ class Roster:
         if time.monotonic() > self._asked_s + (_KNOWN_S if node in self._members else _UNKNOWN_S):
             self._asked_s = time.monotonic()
             with contextlib.suppress(LocalError, TimeoutError):
-                async with asyncio.timeout(_ASK_S):  # a daemon that hangs must not pass for a node that is gone
+                async with asyncio.timeout(_ASK_S):  # a hung daemon must not make this node look dead
                     members = {self._own, *(peer.node for peer in await self._client.peers())}
                 self._former, self._members = self._members - members or self._former, members
         return node in self._members
 
     def why_not(self, node: str) -> str:
-        """Say why `has` has not found a node. The daemons take a moment to meet in every first start."""
+        """Return why `has` rejected a node. On a first start, the two daemons may simply not have met yet."""
         unknown = "is not a known member yet; if this lasts, check that it is still a member"
         return "was revoked or has left" if node in self._former else unknown
