@@ -68,7 +68,7 @@ async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm,
     async def starve(verifier, _follower):
         verifier.schedule.postpone("the slot has moved on")
 
-    monkeypatch.setattr(_verifier.Verifier, "run", starve)
+    monkeypatch.setattr(_verifier.EngineVerifier, "run", starve)
     monkeypatch.setattr(Verification, "starved", True)
     async with serve(verify_period_s=0.001, update=update, delta_check=False) as gateway:
         for version in range(1, 12):
