@@ -486,8 +486,8 @@ class Worker(ABC):
         branches = weights.branching(changed, writes)
         reloaded = weights.to_reload(delta, branches)
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
-        if not (changed or reloaded):  # as when a trainer starts: a check would cover no tensor, and cost a reload
-            return _Staged(writes, sample, [], reloaded, changed, set(), (), lambda: None, relative, branches)
+        if not changed:  # as when a trainer starts: a check would cover no tensor, and cost a reload
+            return _Staged(writes, sample, [], set(), changed, set(), (), lambda: None, relative, branches)
         uncompared = check.uncompared(changed, reload=bool(reloaded))
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
         derivations = [each for each in weights.derivations(changed | reloaded) if each not in branches]
