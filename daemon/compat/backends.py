@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from http import HTTPStatus
 from types import FunctionType, MethodType
 from typing import Any, NoReturn
@@ -35,11 +36,15 @@ def driver(engine: object) -> object:
     from ..gateway.drivers.base import Engine, EngineRefusedError
     from ..gateway.drivers.limits import EngineLimits
 
-    async def drop_embeddings(_self: object) -> NoReturn:  # the gateway then clears all of the engine's caches
-        raise EngineRefusedError("the driver cannot empty only the cache of embeddings", HTTPStatus.NOT_IMPLEMENTED)
+    async def refuse(name: str, *_arguments: object, **_options: object) -> NoReturn:
+        raise EngineRefusedError(f"the engine's driver has no method {name}", HTTPStatus.NOT_IMPLEMENTED)
 
+    # `Engine` has empty bodies for these commands, which would report success.
+    commands = {
+        name: partial(refuse, name) for name in ("abort_all", "abort_ids", "call", "drop_embeddings", "retract")
+    }
     defaults = {name: member for name, member in vars(Engine).items() if not name.startswith("_")}
-    return _completed(engine, defaults | {"limits": EngineLimits(), "drop_embeddings": drop_embeddings})
+    return _completed(engine, defaults | commands | {"limits": EngineLimits()})
 
 
 def limits(given: object) -> object:

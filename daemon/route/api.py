@@ -91,6 +91,7 @@ class FleetApi:
     ) -> None:
         self._gateways = gateways
         self._resync = resync
+        self._merging = asyncio.Lock()
         self._stream = stream
         self._scheme = "https" if tls else "http"
         caller = caller or Caller(stream)
@@ -211,7 +212,8 @@ class FleetApi:
             texts = {name: reply.body.decode(errors="replace") for name, reply in replies.accepted.items()}
             return merge_metrics(texts).encode()
 
-        return web.Response(body=await asyncio.to_thread(merge), content_type="text/plain", charset="utf-8")
+        async with self._merging:  # scrapes must not take all threads
+            return web.Response(body=await asyncio.to_thread(merge), content_type="text/plain", charset="utf-8")
 
     # -- control ----------------------------------------------------------------------------------------------
 

@@ -19,8 +19,9 @@ from prometheus_client.registry import Collector
 
 _NAME: Final = r"[a-zA-Z_:][\w:]*"
 _NUMBER: Final = r"[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|(?i:inf|infinity|nan))"
-_LABELS: Final = r'\{(?:.{0,65536}" ?,? ?)?\}'
-"""The length is limited because the parser's time grows faster than it."""
+_LABELS: Final = r'\{(?:[^"{}]++"(?:[^"\\]++|\\.)*+")*+ ?,? ?\}'
+_MAX_SERIES_LENGTH: Final = 65536
+"""The parser's time grows faster than the length."""
 _SAMPLE: Final = re.compile(rf"(({_NAME})(?:{_LABELS})?)( {_NUMBER}(?: -?\d{{1,19}})?)", re.ASCII)
 """The series, its name, and the value with any timestamp."""
 _COMMENT: Final = re.compile(
@@ -36,7 +37,7 @@ def merge_metrics(texts: Mapping[str, str]) -> str:
     """Label each sample with its gateway's ID, keep each family in one block, and drop malformed lines.
 
     miles tells hosts apart by `worker_addr`, and prime-rl by vLLM's `engine`, which starts at 0 on every host.
-    A fleet of 1,000 hosts takes about a second, so call this in a thread.
+    Call this in a thread: 1,000 hosts take about a second if they have the same labels, and 20 s if none do.
     """
     comments: dict[str, dict[str, str]] = {}
     samples: dict[str, list[str]] = {}
@@ -57,6 +58,8 @@ def merge_metrics(texts: Mapping[str, str]) -> str:
 
 def _relabel(series: str) -> list[str]:
     """Return a series with our labels, split where the gateway's ID belongs, or [] if it is malformed."""
+    if len(series) > _MAX_SERIES_LENGTH:
+        return []
     try:
         (family,) = text_string_to_metric_families(f"{series} 0")  # without a type, the name stays as it is
         labels = family.samples[0].labels

@@ -63,7 +63,7 @@ class ChangeLog:
         self.layout = layout
         self.size_bytes = 0
         self.target: Transition | None = None
-        """The patch that this log records. None until `ChangeRecorder.end_patch` sets it."""
+        """The patch that this log records. None until that has been applied or staged completely."""
         self._limit_bytes = min(limit_bytes, shutil.disk_usage(folder).free // _FREE_SPACE_SHARE)
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115 - closed by `close`
         weakref.finalize(self, self._file.close)

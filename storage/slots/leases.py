@@ -1,4 +1,4 @@
-"""Store leases, which keep a version's files unchanged for a reader until they expire. They survive a daemon restart.
+"""Store leases, which hold a version's files for a reader until they expire or are voided. They survive a restart.
 
 An expired or voided lease *taints* its slot: the reader may still have the files mapped, so those inodes are never
 written again.

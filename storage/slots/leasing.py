@@ -31,7 +31,10 @@ QUICK_AUDIT_FILES: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """A guarantee to a reader that a version's files stay unchanged until `expires_at` (Unix seconds)."""
+    """A reader's hold on a version's files, until `expires_at` (Unix seconds).
+
+    The files stay unchanged unless the lease is voided, or its holder has them updated.
+    """
 
     id: str
     stream: str

@@ -142,7 +142,7 @@ class PartialCopy:
         self._present[list(blocks)] = False
 
     def locate(self, manifest: bytes, file: int, offset: int) -> int | None:
-        """Return the number of the local block that holds this byte of the version `manifest`, or None."""
+        """Return the number of the local block that got this byte of `manifest`, or None. It may be overwritten."""
         first = self.layout.derived(_firsts).get(_identity(self._versions[manifest][1], file))
         block = None if first is None else first + offset // BLOCK_BYTES
         return block if block is not None and self._matches[manifest][block] else None

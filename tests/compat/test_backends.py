@@ -33,8 +33,9 @@ async def test_a_released_driver_keeps_its_own_members_and_gets_the_newer_ones()
     driver = driver_of_updater(released := Released())
     assert (driver.name, await driver.base_model()) == ("own", "/base")
     assert (driver.ranks, driver.limits.load_s, await driver.condition()) == (1, LOAD_S, Condition())
-    with pytest.raises(EngineRefusedError):
-        await driver.drop_embeddings()
+    for command in ("drop_embeddings", "retract", "abort_all"):
+        with pytest.raises(EngineRefusedError, match=command):
+            await getattr(driver, command)()
     driver.renamed = ("a", "b")
     assert released.renamed == ("a", "b")
     assert not hasattr(driver, "no_such_member")

@@ -73,7 +73,7 @@ class Directory:
     verified: bytes = b""
     """The fingerprint at the start of the latest verification."""
     exposed: bool = False
-    """Whether a reader has used it since a commit last hashed it. If so, damage that is found in it becomes a doubt."""
+    """Whether a reader may have used it since a commit last hashed it. If so, damage in it becomes a doubt."""
     misread: bool = False
     """Whether a reader may have seen the change that made it suspect. Dropping it unverified then records a doubt."""
     cached: bool = True

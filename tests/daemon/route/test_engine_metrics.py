@@ -69,6 +69,9 @@ def test_an_engines_own_worker_addr_is_prefixed_and_not_repeated():
         'up{a b="1"} 2',
         'up{__name__="x"} 2',
         'up{a="\0"} 2',
+        'up{a="1"} 1 # {t="1"} 0.5 17',
+        'up{a="1"} 1 up{b="2"} 3',
+        pytest.param('up{a="1"} ' + "9" * 400 + ' x{b="2"} 3', id="a value that overflows"),
         pytest.param('up{a="' + "x" * 70_000 + '"} 2', id="long labels"),
     ],
 )
