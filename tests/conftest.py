@@ -2,13 +2,15 @@
 
 import asyncio
 import gc
+import shutil
 import signal
 import subprocess
+from collections import Counter
 
 import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import settings
-from support import forking
+from support import forking, no_sync
 
 LONG_FIRST = (
     "daemon/sharded/",
@@ -25,6 +27,7 @@ LONG_FIRST = (
 )
 
 settings.register_profile("patchswarm", deadline=None, print_blob=True)
+settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25)
 settings.load_profile("patchswarm")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -38,11 +41,23 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Fork the commands and daemons that a test and its fixtures start (see support/forking.py)."""
+    """Fork the commands and daemons that a test and its fixtures start, and skip their waits for the disk."""
     with pytest.MonkeyPatch.context() as patch:
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
+        if not item.get_closest_marker("real_sync"):
+            no_sync.apply(patch.setattr)
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    """Empty `tmp_path` before its files reach the disk, unless a test has failed. No later test gets its name."""
+    folder = getattr(item, "funcargs", {}).get("tmp_path")
+    yield
+    if folder and not item.session.testsfailed:
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(exist_ok=True)
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -76,9 +91,16 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Have parallel workers start with the long files, so that all of them end together on short ones."""
-    if hasattr(config, "workerinput"):
+    """Mark the further cases of tests as `extended`, and order the files."""
+    cases = Counter()
+    for item in items:
+        if marker := item.get_closest_marker("extended_after"):
+            cases[item.parent, item.originalname] += 1
+            if cases[item.parent, item.originalname] > marker.args[0]:
+                item.add_marker("extended")
+    if hasattr(config, "workerinput"):  # long files first, so that all workers end together on short ones
         items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{start}") for start in LONG_FIRST])
 
 

@@ -10,6 +10,8 @@ from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import ChunkMissingError
 from patchswarm.storage.files import Files
 
+pytestmark = pytest.mark.real_sync
+
 
 @pytest.fixture
 def store(tmp_path):

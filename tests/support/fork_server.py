@@ -158,6 +158,7 @@ def main():
         for variant in importlib.import_module("patchswarm.daemon.runtime.compiler").all_variants():
             variant.load()
     getattr(importlib.import_module("patchswarm"), "Client", None)  # loads the client, if this release exports it
+    runpy.run_path(str(Path(__file__).with_name("no_sync.py")))["apply"]()
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=os.dup(0)) as control:

@@ -109,6 +109,7 @@ class Watched(Files):
         super().commit(database)
 
 
+@pytest.mark.real_sync
 def test_objects_and_settings_are_synced_in_the_log_marks_in_the_database_and_leases_nowhere(tmp_path):
     files = Watched()
     catalog = Catalog(tmp_path / "c", files)
