@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import tempfile
 import threading
+import time
 from pathlib import Path
 
 import numpy as np
@@ -92,6 +93,18 @@ def generate(port, **constraint):
     return ask(port, "/generate", {"text": "hi", "weight_version": {"wait_s": 60, **constraint}})
 
 
+def wait_until_healthy(port):
+    """A gateway that has just started refuses requests until it knows the engine's weights."""
+    deadline_s = time.monotonic() + 60
+    while True:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("GET", "/health")
+            if connection.getresponse().status == 200:
+                return
+        assert time.monotonic() < deadline_s
+        time.sleep(0.05)
+
+
 def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_path):
     port = free_port()
     line = [COMMAND, "gateway", "--engine", "sglang", "--engine-url", engine.url, "--stream", STREAM]
@@ -103,6 +116,8 @@ def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_pa
         assert any('"gateway ready"' in line for line in process.stdout)
         for number in (1, 2):
             node.publish(checkpoint(tmp_path / str(number), number), STREAM)
+            if number == 1:
+                wait_until_healthy(port)
             status, answer = generate(port, min_version=number)
             assert status == 200
             assert set(answer["output_ids"]) == {number}
@@ -125,6 +140,7 @@ def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine
     config.write_text(config.read_text().replace("[gateway]", section))
     node.start()
     node.publish(checkpoint(tmp_path / "1", 1), STREAM)
+    wait_until_healthy(port)
     status, answer = generate(port, exact_version=1)
     assert (status, set(answer["output_ids"])) == (200, {1})
     engine.allowed = 0
