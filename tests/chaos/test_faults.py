@@ -88,6 +88,7 @@ def test_a_slow_host_holds_up_nobody(world):
     world.settle()
 
 
+@pytest.mark.extended
 def test_wall_clocks_may_jump(world):
     world.set_clock("head", 3600.0)
     world.set_clock("b1", -86400.0)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.codec import Slot, changed_copy, random_bytes, spans_of
+from support.examples import examples
 
 from patchswarm.daemon.compat.codec_decoding import RegionEvents, chunk_events, compose, merge
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
@@ -42,7 +43,7 @@ def events_of(kind: Kind, before: np.ndarray, after: np.ndarray) -> list[RegionE
     st.lists(st.sampled_from([0.0, 0.01, 0.3, 1.0]), min_size=1, max_size=4),
     st.integers(0, 2**31),
 )
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_composed_transitions_lead_where_the_single_ones_lead(kind, shares, seed):
     versions = [random_bytes(kind, 3_000, seed)]
     for i, share in enumerate(shares):

@@ -19,6 +19,7 @@ from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.daemon.publish import restore_guard
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_a_head_restored_at_another_address_carries_on(own_fleet):
     fleet, head, root = own_fleet, own_fleet.head, own_fleet.root

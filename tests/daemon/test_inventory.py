@@ -58,6 +58,7 @@ async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keep
     await cluster.until(lambda: re.search("only copy.*version 1", only_copy(cluster, "host")))
 
 
+@pytest.mark.extended
 async def test_the_mirror_counts_as_a_copy(root):
     (root / "mirror").mkdir()
     async with Cluster(root, mirror={"url": f"file://{root}/mirror", "poll_s": 0.1}) as cluster:
@@ -197,6 +198,7 @@ def test_staging_begins_though_the_daemon_looks_at_the_new_folder(root, monkeypa
             assert staging.is_held(folder)
 
 
+@pytest.mark.extended
 async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_name_is_in_use_again(cluster):
     await cluster.publish_sharded(model(1))
     await cluster.stop("trainer")

@@ -14,6 +14,7 @@ import numpy as np
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from support.examples import examples
 from support.streams import Stream, manifest_of, model, resharded
 
 from patchswarm.storage.errors import LeaseGoneError, SlotGoneError, SlotsBusyError, UnknownLeaseError
@@ -262,7 +263,7 @@ class HistoryOfThree(History):
     count = 3
 
 
-_FEW = settings(max_examples=25, stateful_step_count=25, suppress_health_check=list(HealthCheck))
+_FEW = settings(max_examples=examples(25), stateful_step_count=25, suppress_health_check=list(HealthCheck))
 TestHistory = History.TestCase
 TestHistory.settings = _FEW
 TestHistoryOfOne = HistoryOfOne.TestCase

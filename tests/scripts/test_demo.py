@@ -31,6 +31,7 @@ def short_folder():
         yield Path(folder)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(checkpoint, tmp_path, short_folder):
     line = [sys.executable, DEMO, "--model", checkpoint, "--versions", "4", "--nodes", "2", "--json", tmp_path / "out"]
@@ -57,6 +58,7 @@ def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(checkpoi
     assert not list(short_folder.iterdir())
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number):

@@ -177,6 +177,7 @@ def service(manager):
     return service
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
@@ -217,6 +218,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
     assert service.log.count("compiling kernels") == 1, "what was compiled is kept"
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):

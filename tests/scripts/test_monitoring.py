@@ -48,6 +48,7 @@ def test_the_rules_fire_when_they_should_and_not_before():
     subprocess.run(["promtool", "test", "rules", MONITORING / "alerts_test.yml"], check=True)
 
 
+@pytest.mark.extended
 @needs_prometheus
 async def test_a_real_prometheus_reads_the_daemon_and_says_when_it_is_gone(head, tmp_path):
     rules = (MONITORING / "alerts.yml").read_text()

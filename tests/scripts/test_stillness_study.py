@@ -143,6 +143,7 @@ def test_every_run_has_a_row_in_every_table(runs, capsys):
         assert len({len(row) for row in table[1:]}) == 1  # columns stand below each other
 
 
+@pytest.mark.extended
 def test_everything_is_told_as_json_and_drawn(runs, tmp_path):
     told = json.loads(json.dumps(study.document(runs)))
     assert told[0]["steps"][2]["hidden"]["BF16"]["changed"] == runs[0].steps[2].hidden["BF16"].changed

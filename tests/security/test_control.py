@@ -83,6 +83,7 @@ def has_right(observer, node):
     return node.identity.node_id in controllers(observer.driver.swarm.gossip)
 
 
+@pytest.mark.extended_after(1)
 @needs_haproxy
 @pytest.mark.parametrize("direct", [False, True], ids=["tunnel", "direct"])
 async def test_a_members_router_controls_generation_only_while_the_head_grants_it(head, site, direct):
@@ -137,6 +138,7 @@ async def test_a_trainer_nodes_router_controls_only_the_stream_of_its_token(head
                 assert (await router.generate()).json()["meta_info"]["weight_version"] == "2"
 
 
+@pytest.mark.extended
 @needs_haproxy
 async def test_a_tunnel_is_not_local_and_loses_its_open_connections_with_the_right(head, site):
     """Plain calls into a tunnel's port, which is what a router of an earlier release makes."""

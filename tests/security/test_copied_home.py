@@ -40,6 +40,7 @@ def said(node):
     return " ".join(node.driver.renewal.problems())
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("meet", ["through a member", "face to face"])
 async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so(head, fleet, root, checkpoints, meet):
     await head.publish("qwen", next(checkpoints))

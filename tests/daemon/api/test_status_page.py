@@ -115,6 +115,7 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         await tab.until("document.querySelector('#live').innerText === 'not updating'")
 
 
+@pytest.mark.extended
 async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_path, monkeypatch):
     async def status(_stream):
         return fleet

@@ -125,6 +125,7 @@ def test_options_that_do_not_go_together_are_a_wrong_command_line(arguments, mes
 # -- pictures --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("suffix", "begin"), [("png", b"\x89PNG"), ("svg", b"<?xml"), ("pdf", b"%PDF")])
 def test_a_picture_is_drawn(steps, tmp_path, suffix, begin):
     picture = tmp_path / f"still.{suffix}"
@@ -236,6 +237,7 @@ async def command(*arguments, code=Exit.OK):
     return printed.decode(), complained.decode()
 
 
+@pytest.mark.extended
 async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_path):
     with short_path() as root:
         async with head_of(root) as head, member_of(head, root) as member:

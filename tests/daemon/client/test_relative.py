@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.deltas import as_numpy, as_torch, every_dtype, specials
+from support.examples import examples
 from support.relative import as_tensor, kinds_of, relative_bytes, relative_delta, sums_of
 
 from patchswarm import TensorSums, apply_delta, check_sums
@@ -146,7 +147,7 @@ FEW = ["BF16", "a.qweight", "C64", "F4"]
 RAW = relative_bytes(*({name: each[name] for name in FEW} for each in (OLD, NEW)))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.integers(0, len(RAW) - 1), st.integers(1, 255))
 def test_a_damaged_delta_is_refused_or_gives_the_right_values(at, flip):
     raw, state = np.frombuffer(bytearray(RAW), np.uint8), as_numpy({name: OLD[name] for name in FEW})

@@ -10,6 +10,7 @@ def random():
     return np.random.default_rng(9)
 
 
+@pytest.mark.extended
 def test_a_joiner_without_the_base_takes_blocks_of_several_peers(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     base = write(tmp_path / "base", tensors, side={"big.bin": random.bytes(24 << 20)})

@@ -84,6 +84,7 @@ def own_run(own_fleet, stream, tmp_path):
     return Run(own_fleet, stream, tmp_path)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("name", ["one", "two"])
 def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tmp_path):
     host = run.fleet.nodes[name]
@@ -182,6 +183,7 @@ def test_lost_pending_chunks_are_fetched_again(own_run):
     run.check(host, 3)
 
 
+@pytest.mark.extended
 def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own_run):
     run, fleet = own_run, own_run.fleet
     host = add_host(fleet, "host")

@@ -20,6 +20,7 @@ def small(folder, seed=0, **options):
     return write(folder, model(seed=seed, layers=1, width=16), **options)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("shards", "lost", "says"),
     [

@@ -70,6 +70,7 @@ def test_a_kernel_equals_the_definition(cuda, kernel, device, monkeypatch):
     compare_with_the_definition(kernel, device)
 
 
+@pytest.mark.extended_after(3)
 @pytest.mark.parametrize("layout", engine_device.LAYOUTS)
 def test_a_pass_downloads_one_sum_for_each_tensor(layout):
     figures = engine_device.measure(engine_device.LAYOUTS[layout], experts=3, rows=128)

@@ -76,6 +76,7 @@ async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_
         fleet.assert_holds(6)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_absolute_deltas_are_taken_in_stages_within_the_limit(root, vllm, rebuild, monkeypatch):
     monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
@@ -86,6 +87,7 @@ async def test_absolute_deltas_are_taken_in_stages_within_the_limit(root, vllm, 
         assert fleet.moves() == [(2, "delta"), (3, "delta"), (4, "delta")]
 
 
+@pytest.mark.extended
 async def test_an_engine_whose_drains_outlast_a_delta_catches_up_under_one_drain(root, vllm, monkeypatch):
     """Two steps arrive during the first drain, and a delta covers one."""
     async with fleet_of(root, vllm, limit_bytes=ONE_STEP) as fleet:

@@ -50,6 +50,7 @@ async def step(fleet, version):
     return sum(move.method == "full" for move in status.moves) - 1
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize(
     ("rebuild", "name", "is_loaded", "reloads"),
     [
@@ -75,6 +76,7 @@ async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(fleet_of, rebu
         assert ("/reset_prefix_cache" in dict(fleet.vllm.calls)) == bool(reloads)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("rebuild", "slots"), [("on_demand", 1), ("each_step", 1), ("each_step", 2)])
 async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(fleet_of, rebuild, slots):
     async with fleet_of(rebuild=rebuild, slots=slots) as fleet:
@@ -101,6 +103,7 @@ async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(fleet_
         assert (fleet.holds(2), fleet.replica.pending.base().version) == (True, 1)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("is_loaded", "status"), [(False, 200), (True, 503)])
 async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monkeypatch, is_loaded, status):
     go, clear_doubt = asyncio.Event(), Loader.clear_doubt

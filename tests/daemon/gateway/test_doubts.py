@@ -123,6 +123,7 @@ class Fleet:
 def fleet_of(vllm, monkeypatch):
     monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
     monkeypatch.setattr(bootstrap, "LOOK_S", 0.01)
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.follower.LOOK_S", 0.2)
     vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
 
     @contextlib.asynccontextmanager
@@ -173,6 +174,7 @@ async def commits_held(monkeypatch):
 # a slot that was damaged before the engine loaded it
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("storage", [{"slots": 1}, {"slots": 2}, {"verify": "on_read"}], ids=str)
 async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(fleet_of, storage):
     async with fleet_of(**storage) as fleet:
@@ -186,6 +188,7 @@ async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(fleet_of, stora
         assert len(fleet.gateway.status.moves) == 4
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("on_head", [False, True])
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_later_step_that_finds_the_damage_reloads_the_engine(fleet_of, slots, on_head):
@@ -241,6 +244,7 @@ async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_th
         await fleet.repaired(1)
 
 
+@pytest.mark.extended
 async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_reload(fleet_of, monkeypatch):
     apply_delta = Loader.apply_delta
 
@@ -294,6 +298,7 @@ async def test_the_export_after_a_finding_is_a_full_checkpoint(fleet_of):
                     assert await asyncio.to_thread(export) is full
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failed_hashes", [0, 1])
 async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fleet_of, monkeypatch, failed_hashes):
     errors, repair = [LocalError("the daemon is restarting")] * failed_hashes, Group.repair
@@ -337,6 +342,7 @@ async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(flee
 # a patch that does not give the signed version
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(fleet_of, slots, monkeypatch):
     async with fleet_of(slots=slots) as fleet, AsyncClient(fleet.node.config.local.socket) as client:
@@ -356,6 +362,7 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
         await fleet.step(4)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("found_by", ["verify", "a peer"])
 async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(fleet_of, found_by):
     async with fleet_of(verify="on_read") as fleet:
@@ -372,6 +379,7 @@ async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_su
         await fleet.repaired(4)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, monkeypatch, restart):
     def full(*_):
@@ -432,6 +440,7 @@ async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_r
         assert [move.method for move in fleet.gateway.status.moves] == ["full"] + ["delta"] * 4
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fleet_of, slots):
     async with fleet_of(slots=slots) as fleet:

@@ -42,6 +42,7 @@ class Rank(ModelWorker):
         return self.drafts.handle(message, lambda: ModelWorker.handle(self, message))
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("origin", "name", "folder"), [("/base", "mtp", "."), ("/eagle", "fc", "draft"), ("/eagle", "q", None)]
 )

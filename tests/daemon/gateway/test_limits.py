@@ -38,6 +38,7 @@ def end_slow_load(engine):
     engine.workers_free.set()
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
 async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing, monkeypatch):
     monkeypatch.setattr(monitor, "_PINGS", STALL_S / 0.1)  # the limit is short only while the workers are frozen
@@ -72,6 +73,7 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
     assert (await gateway.generate(COMPLETE)).json()["weight_version_end"] == version == loads(engine)
 
 
+@pytest.mark.extended_after(1)
 async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gateway, node, engine):
     await node.commit(1)
     gateway = await open_gateway(engine, stall_timeout_s=1.0)

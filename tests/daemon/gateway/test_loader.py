@@ -46,6 +46,7 @@ def step(head, vllm, root):
     return publish
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("head", [1, 2], indirect=True)
 async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
     async with serve(delta_check=False) as gateway:
@@ -123,6 +124,7 @@ async def test_a_first_load_that_skips_a_changed_module_fails_and_names_it(serve
     assert worker.model.bits()[f"{skipped}.weight"] == Model(1, checkpoint(9)).bits()[f"{skipped}.weight"]
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("mode", ["auto", "full"])
 async def test_a_skipped_module_is_tolerated_until_its_tensors_change(serve, step, head, root, vllm, mode):
     vllm.workers[1] = Skipping(Model(1, weights(0)), str(save(root / "origin", weights(0))))
@@ -170,6 +172,7 @@ async def test_a_part_of_a_data_parallel_moe_is_refused_before_any_version(serve
         assert not (await gateway.until(lambda status: "--headless" in str(status.reasons))).ready
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("replicas", "parallel"),
     [(2, {"is_moe_model": True}), (3, {"data_parallel_hybrid_lb": True, "is_moe_model": False})],
@@ -224,6 +227,7 @@ async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve,
     assert (vllm.count("/resume"), changes[-1]) == (1, "/resume")
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("cause", ["too dense", "missing.sock"])
 async def test_an_unavailable_delta_is_noticed_before_the_pause(serve, step, monkeypatch, root, cause):
     if cause == "too dense":
@@ -271,6 +275,7 @@ async def test_an_update_that_needs_the_plugin_is_refused_without_it(serve, head
     assert vllm.count("/pause") == 0
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("plugin", [True, False])
 async def test_a_changed_config_is_refused_and_reported_until_the_engine_restarts(serve, head, root, vllm, plugin):
     for version in (1, 2):

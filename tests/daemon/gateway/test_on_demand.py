@@ -151,6 +151,7 @@ async def test_a_wrong_element_under_a_delta_is_repaired_by_a_reload_without_has
     assert (await fleet.step(4)).relative
 
 
+@pytest.mark.extended
 async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_used(fleet, monkeypatch):
     monkeypatch.setattr(proof, "combine", lambda _replies: proof.Verdict(mismatched=["embed"]))
     reports = [await fleet.step(version) for version in (2, 3, 4, 5)]
@@ -159,6 +160,7 @@ async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_use
     assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
+@pytest.mark.extended
 async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(idle):
     await idle.start(delta_check=True)
     await idle.serving(1)
@@ -184,6 +186,7 @@ async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_
     assert (await idle.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
+@pytest.mark.extended
 async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebuild(idle, monkeypatch):
     """Each takes so many steps that the chain is long, one delta would be too large, and retention would delete it."""
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
@@ -220,6 +223,7 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     await until(lambda: node.service.status(host.STREAM).files.version == 7)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("failure", "stops"), [(GroupRefusedError, [3]), (GroupNotReadyError, [2, 3])])
 async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(idle, monkeypatch, failure, stops):
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
@@ -271,6 +275,7 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("logged_steps", "expected"), [(3, [(4, "delta"), (6, "delta"), (7, "delta")]), (0, [(4, "full"), (7, "full")])]
 )
@@ -288,6 +293,7 @@ async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+@pytest.mark.extended
 async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_and_less_often(fleet, monkeypatch):
     service, reload, versions = fleet.member.node.service, Loader.reload, iter(range(2, 23))
 
@@ -370,6 +376,7 @@ async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatc
     assert (report.method, "loading version 2 failed" in report.files_reason) == ("full", True), report
 
 
+@pytest.mark.extended
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
     idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)

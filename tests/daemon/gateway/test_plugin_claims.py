@@ -184,6 +184,7 @@ async def test_a_cache_that_is_first_filled_while_a_delta_is_staged_leads_to_a_r
         assert "has cached tensors" in (await step(gateway, 4)).reason
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("plugin", [True, False])
 @pytest.mark.parametrize("option", ["enable-eplb", "enable-elastic-ep"])
 async def test_vllm_with_moving_experts_is_refused_until_it_restarts_without(serve, step, vllm, option, plugin):

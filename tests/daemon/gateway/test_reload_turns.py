@@ -59,6 +59,7 @@ async def fleet(head, root):
         yield SimpleNamespace(client=client, member=member, socket=member.config.local.socket)
 
 
+@pytest.mark.extended
 async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, head, root):
     try:
         find_haproxy()
@@ -93,6 +94,7 @@ async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, h
         assert (await fleet.client.wait_fleet("qwen", 2)).reached == 2
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("cause", ["barrier", "request", "pause", "update call", "lag", "lost weights"])
 async def test_the_wait_holds_no_slot_and_ends_when_it_helps_nobody(fleet, root, cause):
     async with slow_host(fleet.socket, wait_on_update_calls=True, staleness=Staleness(versions=2)) as gateway:

@@ -112,6 +112,7 @@ async def test_a_pause_that_a_killed_gateway_left_is_ended_even_if_the_weights_a
     assert (await gateway.generate()).status == 200
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("voided", [False, True])
 async def test_a_version_stays_served_if_the_daemon_dies_during_its_load(tmp_path, sglang, voided, monkeypatch):
     node, config = host.MemoryDaemon(tmp_path / "slots"), LocalConfig(socket=tmp_path / "api.sock")

@@ -66,6 +66,7 @@ async def host(root, vllm, request):
                 yield made
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("host", [1, 2], indirect=True)
 async def test_versions_that_arrive_during_the_start_follow_as_deltas(host):
     await host.publish(1)

@@ -61,6 +61,7 @@ async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm
     assert metrics["verify_elements"] == first.elements == 30 * 16 + 16 * 16 + 2 * 8 * 16 + 3 * 16 * 24 + 16 * 16 + 4
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("head", "update"), [(1, "auto"), (2, "full")], indirect=["head"])
 async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm, short_slices, monkeypatch, update):
     monkeypatch.setattr(_verifier, "LEASE_S", 0)  # one slice per lease

@@ -48,6 +48,7 @@ def grpo(base, tmp_path, monkeypatch):
     return grpo
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("blocking", [True, False])
 @pytest.mark.parametrize("every_steps", [None, 1])
 def test_the_start_and_each_step_are_published_in_bf16(head, grpo, base, tmp_path, every_steps, blocking):
@@ -62,6 +63,7 @@ def test_the_start_and_each_step_are_published_in_bf16(head, grpo, base, tmp_pat
     assert json.loads((head.path() / "config.json").read_text())["dtype"] == "bfloat16"
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("every_steps", [None, 3])
 def test_a_resumed_run_first_publishes_the_step_it_resumes_from(head, grpo, tmp_path, every_steps):
     grpo(PatchswarmCallback(every_steps=3, dtype="auto"), 3).train()

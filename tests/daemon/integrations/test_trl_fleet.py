@@ -223,6 +223,7 @@ def async_trainer(model, tmp_path, publisher, endpoint="127.0.0.1:1", config=Non
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fleet", [0.5], indirect=True)
 async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet, model, tmp_path, monkeypatch):
     monkeypatch.setattr("trl.trainer.async_grpo_trainer._scrub_child_env", lambda: None)

@@ -181,6 +181,7 @@ def anywhere(request, root, place):
         yield place
 
 
+@pytest.mark.extended_after(2)
 async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(root, anywhere):
     head, member = await with_one_version(root, anywhere)
     await publish_more(head, root, 1, 2)

@@ -43,6 +43,7 @@ async def test_traffic_stays_within_the_limit(root, tmp_path, side):
         assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
 
 
+@pytest.mark.extended
 async def test_a_member_keeps_committing_while_versions_are_published_faster_than_it_downloads(root, tmp_path):
     async with head_of(root) as head, member_of(head, root) as member:
         await head.publish(STREAM, checkpoint(tmp_path, 1))

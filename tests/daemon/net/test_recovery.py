@@ -23,6 +23,7 @@ main()
 """
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("hours", "words", "restart"),
     [

@@ -40,6 +40,7 @@ def note_messages(node):
     return heard
 
 
+@pytest.mark.extended
 async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_twice(root, tmp_path, monkeypatch):
     """tests/protocol/swarm/test_core.py checks how soon it continues, in virtual time."""
     monkeypatch.setattr(peers, "LEAVE_S", 60.0)  # a busy machine must not cut the hand-over short

@@ -127,6 +127,7 @@ async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypa
         await until(lambda: rig.head.node.replicas[STREAM].base.source is None)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("baseline", "is_touched"), [("auto", False), ("standby", False), ("auto", True)])
 async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, monkeypatch, baseline, is_touched):
     def slowly(*arguments):
@@ -383,6 +384,7 @@ async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_f
     assert not list(rig.ram.iterdir())
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use_it(rig, rebuild, bands):

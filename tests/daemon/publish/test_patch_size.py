@@ -26,6 +26,7 @@ RUNS = {
 }
 
 
+@pytest.mark.extended_after(3)
 @pytest.mark.parametrize("run", RUNS)
 async def test_one_percent_of_changed_values_costs_under_one_percent(head, root, run):
     async with member_of(head, root) as member:

@@ -14,6 +14,7 @@ from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
 
+@pytest.mark.extended
 async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
     async with Cluster(root) as cluster:
         await cluster.join("lagging")
@@ -74,6 +75,7 @@ async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch)
         assert await cluster.served("host", 2) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(root, monkeypatch):
     async with Cluster(root) as cluster:
         await cluster.join("trainer")
@@ -99,6 +101,7 @@ async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_i
         assert {each.version for each in far.driver.view.complete(STREAM) if each.kind is Route.STEP} >= {2, 3, 4}
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not_come_back(root, monkeypatch, arrives):
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
@@ -124,6 +127,7 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
         assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
     root, monkeypatch, arrives
@@ -149,6 +153,7 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
         assert await cluster.served("host", 3) == model(1, 2)
 
 
+@pytest.mark.extended
 async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(root):
     async with Cluster(root) as cluster:
         await cluster.join("host")

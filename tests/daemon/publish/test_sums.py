@@ -56,6 +56,7 @@ async def publish(head, root, tree, **options):
     return made
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_steps_and_new_layouts_sum_only_the_tensors_that_the_parent_lacks(root, slots, summed_in_full):
     async with head_of(root, slots=slots) as head, member_of(head, root) as member:

@@ -351,6 +351,7 @@ async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
             await head.publish(STREAM, trained(root, 0)[0])
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.usefixtures("silent_damage")
 @pytest.mark.parametrize(("rename", "repairs"), [(False, False), (True, False), (True, True)])
 async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_block(
@@ -373,6 +374,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
             assert member.node.replicas[STREAM].failures.last is None
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("what", ["*/*", "*", "root"])
 @pytest.mark.parametrize("where", ["head", "member"])
 async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head, root, where, what):
@@ -389,6 +391,7 @@ async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head
             assert read_tree((await member.committed(STREAM, step + 1)).path) == model(1, step)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("steps", [0, 1])
 async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.publish.lost_metadata.GRACE_S", 0.0)
@@ -400,6 +403,7 @@ async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root
         assert read_tree((await member.committed(STREAM, 1 + steps)).path) == model(1, steps)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.usefixtures("silent_damage")
 @pytest.mark.parametrize("damaged", [False, True])
 async def test_a_parent_is_still_verified_when_its_digest_table_is_lost(head, root, damaged):

@@ -56,6 +56,7 @@ class Source:
         await until(lambda: not (slot.path.parent / DIRECTORY_NAME).exists())
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_join_converges_when_each_version_lasts_for_two_blocks(root, slots):
     async with head_of(root, slots=slots) as head:
@@ -99,6 +100,7 @@ async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head,
         await source.finish(again)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("changed", [0.002, 0.5], ids=["sparse", "journal overflows"])
 async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(root, monkeypatch, changed):
     overwritten, resume, encode = threading.Event(), threading.Event(), PatchEncoder.run

@@ -98,6 +98,7 @@ async def pair_of(monkeypatch):
 # deltas
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize(
     ("source", "dtype", "version", "at", "bit"),
     [
@@ -260,6 +261,7 @@ def delete_snapshot(node):
     return names
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize(
     ("rebuild", "slots", "finder"),
     [

@@ -248,6 +248,7 @@ async def test_pending_steps_are_applied_to_make_room_for_the_next(pair):
     assert (files.version, files.rebuild_reason) == (5, "the disk had no room for more pending patches")
 
 
+@pytest.mark.extended
 async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slot(root):
     made = make_head(root / "head")
     storage = replace(made.config.storage, slots=3, retain_versions=1)
@@ -357,6 +358,7 @@ async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in
     assert [event for event in events if event != "mark"][-2:] == ["files", "commit"]
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("fits", [True, False])
 async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair, monkeypatch, fits):
     steps = 9

@@ -93,6 +93,7 @@ async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, mon
         assert not pending._is_retained(replace(step, parts=(*step.parts, idle_part)))
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("follow", ["*", "other"])
 @pytest.mark.parametrize("lacking", ["layout", "digests", "index"], indirect=True)
 async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have_an_index(lacking, monkeypatch, follow):

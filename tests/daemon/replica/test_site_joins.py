@@ -81,6 +81,7 @@ async def run(head, root, monkeypatch):
         yield made
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("rebuild", "bands", "most_written"), [("on_demand", "auto", 1.01), ("each_step", 4, 2.01), ("each_step", 1, 1.01)]
 )
@@ -122,6 +123,7 @@ async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(r
     assert run.size <= across_sites(*hosts) < 1.01 * run.size
 
 
+@pytest.mark.extended
 async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sites(run, monkeypatch):
     async def probe(copier, *arguments, real=block_copier.BlockCopier._probe):
         probes.append(await real(copier, *arguments))
@@ -137,6 +139,7 @@ async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sit
     assert len(probes) == 1
 
 
+@pytest.mark.extended
 async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypatch):
     async def nothing(*_, **__):
         return None
@@ -149,6 +152,7 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     await run.check(await run.add("new"))
 
 
+@pytest.mark.extended
 async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
@@ -165,6 +169,7 @@ async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.check(hosts[0])
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("late", "version"), [(ObjectKind.MANIFEST, 3), (ObjectKind.TRANSITION, 2)])
 async def test_a_host_copies_from_its_site_although_records_arrive_late(run, monkeypatch, late, version):
     await run.begin(1000)

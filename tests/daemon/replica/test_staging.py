@@ -114,6 +114,7 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
         assert leads(await read(member, 2, 3), *steps.versions[1:])  # from a version that was never committed here
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("verify", ["background", "on_read"])
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("changed", [False, True])

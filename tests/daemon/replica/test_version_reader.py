@@ -130,6 +130,7 @@ async def test_a_peer_that_sends_more_than_was_asked_is_disconnected(fleet):
     assert holder.number not in head.driver.peers.by_number
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("trainer", ["running", "gone"])
 async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypatch):
     head, host, history = fleet.head, fleet.host, fleet.head.node.service.history

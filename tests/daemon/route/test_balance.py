@@ -44,6 +44,7 @@ async def step_until(router, condition):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.usefixtures("haproxy")
 @pytest.mark.parametrize("size_bytes", [100, 70_000])
 async def test_a_burst_waits_in_the_router_for_the_host_that_is_free_first(size_bytes):

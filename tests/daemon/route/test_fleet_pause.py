@@ -109,6 +109,7 @@ async def call(router, path):
     assert answer.status == 200, answer.body
 
 
+@pytest.mark.extended
 async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet, monkeypatch):
     steady, flaky, first = await fleet.gateway(), await fleet.gateway(), await fleet.router()
 

@@ -166,6 +166,7 @@ async def test_sessions_stay_when_a_host_joins_and_move_when_theirs_dies(site):
     assert await places() == moved
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize(("name", "haproxy_version"), [("127.0.0.1", None), ("localhost", RELAYED)])
 @pytest.mark.parametrize("fault", ["removed", "engine dies"])
 async def test_a_running_request_survives(site, fault, name, haproxy_version):
@@ -265,6 +266,7 @@ async def test_a_timeout_at_the_gateway_is_not_retried(stub, size):
     assert len(stub.seen) == 1
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("prompt", "name", "haproxy_version"),
     [("hi", "127.0.0.1", None), ("long " * 40_000, "127.0.0.1", None), ("hi", "localhost", RELAYED)],

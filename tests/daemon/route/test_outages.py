@@ -92,6 +92,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
                 assert (await request).json()["error"]["type"] == "NoGateway"
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("path", ["/pause", "/abort_requests", "/update_weights_from_disk"])
 async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):  # noqa: F811
     waits, redial = [], outages.Outages.redial
@@ -106,6 +107,7 @@ async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, pa
         assert (await call).headers["X-Patchswarm-Gateways"] == "1/1", (await call).body
 
 
+@pytest.mark.extended
 async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):  # noqa: F811
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet), contextlib.AsyncExitStack() as stack:
@@ -123,6 +125,7 @@ async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, hel
             assert (await new).status == 200
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("path", ["direct", "tunnel"])
 async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):  # noqa: F811
     """Behind the tunnel, it has deregistered before it freezes, so the router can no longer ask it."""
@@ -173,6 +176,7 @@ async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkey
             assert (await request).json()["weight_version"] == "1"
 
 
+@pytest.mark.extended
 async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, monkeypatch):  # noqa: F811
     monkeypatch.setattr(renewal, "TURN_S", 0.05)
     monkeypatch.setattr(copies, "BEAT_S", 0.2)

@@ -157,6 +157,7 @@ async def tunneled(fleet, root):  # noqa: F811
         yield SimpleNamespace(member=member, gateway=gateway, acceptor=acceptor, url=narrow_port(fleet.head))
 
 
+@pytest.mark.extended
 async def test_a_routers_daemon_delivers_the_tail_from_a_host_that_has_gone_before_it_stops(fleet, root):  # noqa: F811
     async with tunneled(fleet, root) as path:
         async with Reader(path.url, 200_000, connection="close") as client:
@@ -230,6 +231,7 @@ async def commands(head, root):
         await route.wait()
 
 
+@pytest.mark.extended
 async def test_a_response_is_whole_after_sigterm_to_serve_and_route(head, root):
     async with commands(head, root) as (serve, route, url, _), Reader(url, 16_000_000) as client:
         (tunnel,) = head.node._routing._acceptor.tunnels.values()

@@ -120,6 +120,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
     assert {"READY=1", "WATCHDOG=1", "STATUS=serving version 1", "STOPPING=1"} <= set(notices)
 
 
+@pytest.mark.extended
 async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_is_not_mislabelled(head, root, beside):
     hold = root / "hold"
     async with beside("--engine", "sglang", "--", "--hold", hold) as serve:
@@ -162,6 +163,7 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await serve.until(lambda: not alive(everything), running=False)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("more", "starts", "said"),
     [

@@ -78,6 +78,7 @@ async def saying(serves, text, count):
     return (await eventually(ask))[0]
 
 
+@pytest.mark.extended
 async def test_engines_restart_one_by_one_while_the_others_serve_and_training_goes_on(head, root, engines):
     (root / "hold").touch()
     await publish(head, root, 2, rope_theta=2)

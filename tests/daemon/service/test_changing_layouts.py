@@ -45,6 +45,7 @@ async def step(fleet, change="side", tensors=None):
     await fleet.client.wait(STREAM, at_least=await publish(fleet, change, tensors), timeout_s=60)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("change", ["side", "header", "order", "split"])
 async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_one_pass(change, monkeypatch):
     async with fleet_of() as fleet:
@@ -101,6 +102,7 @@ async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_c
             assert files_of(slot.path) == files_of(fleet.root / f"c{start + 1}")
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("number", [4, 2])
 async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number_is_lower(number):
     async with fleet_of() as fleet:

@@ -99,6 +99,7 @@ def listed(delta):
     }
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
     async with fleet_of(rebuild) as fleet:

@@ -41,6 +41,7 @@ async def following(member, monkeypatch):
     return start
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("storage", [{}, {"rebuild": "on_demand", "slots": 1}])
 async def test_a_host_moves_to_another_stream_and_back(head, root, following, storage):
     await publish(head, root, 1, "qwen", "llama", "adapter")

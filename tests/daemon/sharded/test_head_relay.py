@@ -48,6 +48,7 @@ async def test_a_host_follows_a_trainer_node_that_nobody_can_dial(head, root, mo
         assert not head.node.replicas["s"].slots.slots()
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("kept", ["chunks", "only its slot"])
 async def test_a_late_host_gets_the_part_of_a_lost_trainer_node_from_another_host(head, root, monkeypatch, kept):
     data = next(steps())

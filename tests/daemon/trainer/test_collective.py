@@ -225,6 +225,7 @@ def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(h
     assert {float(half[0, 0]) for half in load_file(head.path() / "model.safetensors").values()} == {11}
 
 
+@pytest.mark.extended
 def test_a_rank_may_try_the_same_weights_again_until_a_late_one_comes(head, staging, tmp_path):
     run_ranks(RETRY, head, staging, tmp_path / "ranks")
     assert head.labels() == ["step 0", "step 1", "step 4"]
@@ -236,6 +237,7 @@ def test_a_later_rank_may_hold_the_draft_layer_as_an_fp8_base_stores_it(head, st
     assert tensors_of(head.path()) == tensors_of(tmp_path / "base")
 
 
+@pytest.mark.extended
 def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, staging, tmp_path):
     run_ranks(NCCL_ONLY, head, staging, tmp_path / "ranks")
     for version in (1, 2):

@@ -4,6 +4,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.trainer.export.local_conversion import LocalConversion
@@ -50,7 +51,7 @@ def some_move(data, tensor):
     return data.draw(st.sampled_from(moves))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.data())
 def test_moves_become_views_that_follow_the_parameters(data):
     live = parameters()

@@ -50,6 +50,7 @@ async def test_a_backup_holds_the_state_of_a_watcher(cluster, monkeypatch):
     assert cluster.labels() == ["step_1", "step_2", "step_3", "step_4"]
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("release", [None, FIRST, SECOND])
 async def test_no_step_is_replayed_after_the_restore_of_an_older_backup(cluster, release):
     await cluster.join("host")
@@ -101,6 +102,7 @@ async def test_another_run_with_the_same_folder_names_is_published(cluster):
     assert await cluster.served("head", 6) == model(1, 6)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("has_epochs", [True, False], ids=["current state", "state of an older release"])
 async def test_a_deleted_stream_is_published_again_once(cluster, has_epochs):
     await watched(cluster, 1, 2)

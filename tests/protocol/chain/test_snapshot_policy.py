@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from support.examples import examples
 from support.versions import Publisher
 
 from patchswarm.protocol.chain import snapshot_policy
@@ -63,7 +64,7 @@ class Stream:
 intervals = st.sampled_from([0, 1, 7, 31])
 
 
-@settings(max_examples=15)
+@settings(max_examples=examples(15))
 @given(intervals, intervals, st.integers(1, 5))
 def test_a_base_is_known_and_leads_in_for_ever(anchor_every, full_every, looks_every):
     stream = Stream(anchor_every=anchor_every, full_every=full_every)
@@ -77,7 +78,7 @@ def test_a_base_is_known_and_leads_in_for_ever(anchor_every, full_every, looks_e
         assert stream.way_from(base)
 
 
-@settings(max_examples=15)
+@settings(max_examples=examples(15))
 @given(intervals, intervals, st.integers(1, 5))
 def test_nothing_leads_in_for_ever_where_a_stream_began_whole(anchor_every, full_every, looks_every):
     stream = Stream(anchor_every=anchor_every, full_every=full_every)

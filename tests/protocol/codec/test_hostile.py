@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.codec import Slot, changed_copy, random_bytes, spans_of, write_batches
+from support.examples import examples
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.format.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint
@@ -127,7 +128,7 @@ def test_mutated_chunks_raise_only_our_error_for_long():
 
 
 @given(st.binary(max_size=200))
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_random_bytes_raise_only_our_error(tail):
     before = {0: random_bytes(Kind.BF16, 100, seed=0)}
     survive(before, tail)

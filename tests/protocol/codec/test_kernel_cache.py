@@ -50,6 +50,7 @@ def test_portable_code_is_loaded_read_only_until_an_imported_module_changes(pyth
     assert python("-c", READ_ONLY + ONE_KERNEL) == "compiled"
 
 
+@pytest.mark.extended
 def test_truncated_cache_files_are_replaced(python, tmp_path):
     python("-c", ONE_KERNEL)
     for path in tmp_path.rglob("*.nb?"):

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from support.codec import apply_both
 from support.codec_reference import apply as reference_apply
 from support.codec_reference import huffman as reference_huffman
+from support.examples import examples
 
 from patchswarm.daemon.compat.codec_kernels import value_planes
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
@@ -91,7 +92,7 @@ def test_repeating_text_is_left_to_the_general_method():
     assert len(chunk.data) < 200
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.data())
 def test_a_damaged_body_is_refused_or_decodes_within_bounds(data):
     size = data.draw(st.integers(1, 3_000))

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.codec import Slot, apply_both, changed_copy, random_bytes, spans_of, stepped, write_batches
+from support.examples import examples
 
 from patchswarm.protocol.codec.chunk import (
     CodecOptions,
@@ -63,7 +64,7 @@ def test_unchanged_spans_leave_no_trace():
     st.integers(0, 2**32 - 1),
     st.sampled_from([32 << 10, 1 << 20]),
 )
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 def test_runs_of_regions_of_any_size_come_back(kind, bands, lengths, share, seed, max_size):
     width = width_bytes(kind)
     regions = {i: random_bytes(kind, n * max(1, 8 // BITS[kind]), seed + i) for i, n in enumerate(lengths)}
@@ -80,7 +81,7 @@ def test_runs_of_regions_of_any_size_come_back(kind, bands, lengths, share, seed
 
 
 @given(st.integers(0, 2**32 - 1), st.sampled_from([Kind.BF16, Kind.F8_E4M3, Kind.F32, Kind.I4, Kind.F64]))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 def test_any_bits_to_any_bits(seed, kind):
     old = random_bytes(kind, 3_000, seed)
     new = random_bytes(kind, 3_000, seed + 1)

@@ -54,6 +54,7 @@ def test_the_barrier_opens_with_the_last_remote_host_and_traffic_is_linear():
     assert world.report_bytes - before < 53 * 1000
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("closes", "within_s"), [(True, 3), (False, 11)])
 def test_a_dead_relay_departs_and_the_hosts_behind_it_do_not(closes, within_s):
     world = start(10, 22, 22)

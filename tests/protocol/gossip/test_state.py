@@ -6,6 +6,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 from support.versions import Publisher, body, header, key_of, membership, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
@@ -237,7 +238,7 @@ def test_more_nodes_or_streams_than_there_is_room_for_blame_nobody(gossip, monke
     assert [each is not None for each in learn(gossip, streams)] == [True, True, False]
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.randoms(use_true_random=False))
 def test_all_nodes_keep_the_same_in_whatever_order_they_learn(chance):
     """Once everything was offered twice, in any order: some is of use only after its stream record came."""

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from support.examples import examples
 from support.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.carriers import streams_to_carry
@@ -63,7 +64,7 @@ fleets = st.one_of(
 ).map(fleet)
 
 
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(fleets)
 def test_everyone_can_reach_everyone_and_nobody_wants_itself(nodes):
     wanted, linked = links_of(nodes)
@@ -71,7 +72,7 @@ def test_everyone_can_reach_everyone_and_nobody_wants_itself(nodes):
     assert not any(me in theirs for me, theirs in wanted.items())
 
 
-@settings(max_examples=10)
+@settings(max_examples=examples(10))
 @given(fleets, st.integers(0, 2**32))
 def test_the_rest_stays_connected_when_one_in_ten_vanishes(nodes, seed):
     _, linked = links_of(nodes)

@@ -350,6 +350,7 @@ class SlowClock(Silence):
         return [Pong(0)] if isinstance(message, Pong) else [message]
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_every_request_is_answered_once_while_connections_break_and_everyone_finishes(seed):
     world = World(seed)

@@ -187,6 +187,7 @@ def straddling(seed, moved=0):
     return {"model.safetensors": (length + 1).to_bytes(8, "little") + data[8 : 8 + length] + b" " + data[8 + length :]}
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("share", [0, 1])
 def test_values_that_lie_across_the_blocks_of_two_jobs_are_compared_by_the_job_that_writes_them(tmp_path, share):
     head = Head(tmp_path, one=straddling(1), two=straddling(1, 1) if share else straddling(2))
@@ -264,6 +265,7 @@ def test_a_trainer_that_writes_on_is_an_error(head):
     building.abort()
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("job_blocks", [2, 64])
 def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks):
     names = []
@@ -283,6 +285,7 @@ def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch
     assert head.made == []
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("job_blocks", [2, 64])
 @pytest.mark.parametrize("aligned", [False, True])
 def test_batches_of_several_blocks_are_hashed_per_block_and_checked_whole(tmp_path, monkeypatch, aligned, job_blocks):

@@ -37,6 +37,7 @@ def elements(works):
     return [(c.tensor, *pair) for c in changes for pair in zip(c.positions.tolist(), c.values.tolist(), strict=True)]
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("work_bytes", [4096, logged_delta.WORK_BYTES])
 def test_logs_give_every_changed_element_in_order(tmp_path, monkeypatch, work_bytes):
     monkeypatch.setattr(logged_delta, "WORK_BYTES", work_bytes)

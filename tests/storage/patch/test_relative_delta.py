@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol.codec.test_hostile import SIZES, attack, valid_chunks
 from support.codec import changed_copy, random_bytes, spans_of
+from support.examples import examples
 from support.relative import steps_between
 
 from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
@@ -67,7 +68,7 @@ def delta_of(layout, patches, folder):
     return mapped
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=examples(120), deadline=None)
 @given(
     st.sampled_from(FORMATS),
     st.lists(st.integers(0, 500), min_size=1, max_size=4),

@@ -28,6 +28,7 @@ def step(head, *, sums=None, checks=b"", damage=()):
     return found, named_sums(layout, found.sums)
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("moved", [False, True])
 @pytest.mark.parametrize("sums", [None, lambda _: b"", lambda signed: signed[8:]], ids=["signed", "none", "too short"])
 def test_the_sums_after_a_step_are_those_of_the_new_files(tmp_path, moved, sums):
@@ -42,6 +43,7 @@ def test_a_step_moves_the_parents_sums_instead_of_computing_them_again(tmp_path)
     assert {name for name in expected if found[name] != expected[name] + 1} == {"new", "resized"}
 
 
+@pytest.mark.extended_after(2)
 @pytest.mark.parametrize("noted", [False, True], ids=["digests", "checks"])
 @pytest.mark.parametrize("twin", [False, True], ids=["parent", "standby"])
 @pytest.mark.parametrize("offset", [5000, BLOCK_BYTES + 5000])

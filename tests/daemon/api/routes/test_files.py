@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import deserialize
+from support.examples import examples
 
 from patchswarm.protocol.ids import digest
 
@@ -135,7 +136,7 @@ def test_a_damaged_slot_is_a_problem_and_leads_nowhere_else(api, tmp_path, harm)
     assert str(path) in answer.json()["detail"]
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=examples(60))
 @given(
     name=st.sampled_from(["model-1.safetensors", "config.json", "empty.txt"]),
     first=st.none() | st.integers(0, 5000),
