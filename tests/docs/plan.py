@@ -60,7 +60,6 @@ SHELL = {
         "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
         "cd ": Run(),
         "python - ": Run(),
-        "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
     },
     "docs/scheduled-trainers.md": dict.fromkeys(
         ("export PATCHSWARM_JOIN_TOKEN", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
