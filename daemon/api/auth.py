@@ -106,8 +106,12 @@ def user_guard(others: Right) -> Guard:
 
 async def describe_caller() -> str:
     """Name the local process whose request is being handled. Return "" if it is unknown, as it is over TCP."""
-    process = _process.get()
-    return await asyncio.to_thread(describe_process, process) if process else ""
+    if not (process := _process.get()):
+        return ""
+    try:  # reading its command line waits while the process changes its memory map
+        return await asyncio.wait_for(asyncio.to_thread(describe_process, process), 1)
+    except TimeoutError:
+        return f"process {process}"
 
 
 def _user(request: web.Request) -> int:

@@ -265,12 +265,19 @@ class FanOut:
                 await _until(arrived, _POLL_S)
             for task in tasks:
                 task.cancel()
-        if limit_s == math.inf and replies.accepted and (replies.refused or replies.silent):
+        known, floor = self._gateways(), confirmed(replies)
+        # The call does not wait for a gateway that already serves the version.
+        unheard = [name for name in sorted(replies.silent) if not (name in known and _serves(known[name], floor))]
+        if limit_s == math.inf and replies.accepted and (replies.refused or unheard):
             refusals = {targets[name].worker.url: reply.status for name, reply in list(replies.refused.items())[:10]}
-            silent = [targets[name].worker.url for name in sorted(replies.silent)[:10]]
-            who = "only a minority of the gateways" if 2 * len(replies.accepted) < len(targets) else "not every gateway"
-            count = f"{len(replies.accepted)} of {len(targets)}"
-            _log.warning(f"{who} confirmed a call", path=request.path, confirmed=count, refused=refusals, silent=silent)
+            count = len(targets) - len(replies.refused) - len(unheard)
+            _log.warning(
+                "not every gateway confirmed a call",
+                path=request.path,
+                confirmed=f"{'only a minority, ' if 2 * count < len(targets) else ''}{count} of {len(targets)}",
+                refused=refusals,
+                silent=[targets[name].worker.url for name in unheard[:10]],
+            )
         return replies
 
     async def check_all(self, headers: Mapping[str, str]) -> None:

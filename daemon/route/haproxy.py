@@ -49,7 +49,7 @@ from .config import (
     RouterConfig,
     trust,
 )
-from .haproxy_log import HaproxyLog
+from .haproxy_log import HaproxyLog, log_sockets
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
@@ -500,21 +500,23 @@ async def _process(socket: Path, configuration: str) -> AsyncIterator[asyncio.su
     file = socket.with_suffix(".cfg")
     file.write_text(configuration, "utf-8")
     prctl = ctypes.CDLL(None).prctl
-    process = await asyncio.create_subprocess_exec(
-        *(find_haproxy(), "-db", "-f", os.fspath(file)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-        start_new_session=True,
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),  # an orphan would keep the port
-    )
-    assert process.stderr is not None
-    copying = asyncio.create_task(HaproxyLog().copy(process.stderr))
-    try:
-        yield process
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
-        await asyncio.gather(process.wait(), copying)
+    ours, theirs = log_sockets()
+    with ours, theirs:
+        process = await asyncio.create_subprocess_exec(
+            *(find_haproxy(), "-db", "-f", os.fspath(file)),
+            stdin=asyncio.subprocess.DEVNULL,
+            stderr=theirs.fileno(),
+            start_new_session=True,
+            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),  # an orphan would keep the port
+        )
+        theirs.close()
+        copying = asyncio.create_task(HaproxyLog().copy(ours))
+        try:
+            yield process
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.terminate()
+            await asyncio.gather(process.wait(), copying)
 
 
 def _link_key(config: RouterConfig, folder: Path) -> RouterConfig:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
+import struct
 from typing import Final
 
 import structlog
@@ -27,6 +29,14 @@ _ROUTINE: Final = re.compile(
 )
 
 
+def log_sockets() -> tuple[socket.socket, socket.socket]:
+    """Return our end and HAProxy's of its standard error. If we stop reading, it drops lines and goes on serving."""
+    ours, theirs = socket.socketpair()
+    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", 0, 1000))  # a millisecond
+    ours.setblocking(False)
+    return ours, theirs
+
+
 class HaproxyLog:
     """Logs the standard error of one HAProxy process."""
 
@@ -34,11 +44,15 @@ class HaproxyLog:
         self._failed: dict[str, asyncio.TimerHandle] = {}
         """The warnings that are due unless the server is removed first, by its name."""
 
-    async def copy(self, output: asyncio.StreamReader) -> None:
+    async def copy(self, output: socket.socket) -> None:
         """Log each line until the process has closed its end."""
+        rest = b""
         try:
-            while line := await output.readline():
-                self.note(line.decode(errors="replace").strip())
+            while data := await asyncio.get_running_loop().sock_recv(output, 65536):
+                *lines, rest = (rest + data).split(b"\n")
+                for line in lines:
+                    self.note(line.decode(errors="replace").strip())
+            self.note(rest.decode(errors="replace").strip())
         finally:
             for warning in self._failed.values():
                 warning.cancel()

@@ -10,7 +10,10 @@ from typing import Final
 
 _UCRED: Final = struct.Struct("3i")
 """struct ucred of unix(7)."""
-_OUR_COMMAND: Final = re.compile(rb"(?:^|[/\0])patchswarm(?:\.daemon)?\0([a-z][a-z-]{1,15})\0")
+_OUR_COMMAND: Final = re.compile(
+    rb"(?:[^\0]*python[\d.]*\0(?:-[A-Za-z]+\0)*)?(?:[^\0]*/)?patchswarm(?:\.daemon)?\0([a-z][a-z-]{1,15})\0"
+)
+"""The start of our command line, with or without an interpreter and its flags."""
 
 
 def peer_credentials(connection: socket.socket) -> tuple[int, ...]:
@@ -21,7 +24,7 @@ def peer_credentials(connection: socket.socket) -> tuple[int, ...]:
 def describe_process(pid: int) -> str:
     """Name a process by its program and ID. Of its arguments, which may be secret, only our subcommand is shown."""
     try:
-        ours = _OUR_COMMAND.search(Path(f"/proc/{pid}/cmdline").read_bytes())
+        ours = _OUR_COMMAND.match(Path(f"/proc/{pid}/cmdline").read_bytes())
         name = b"patchswarm " + ours[1] if ours else Path(f"/proc/{pid}/comm").read_bytes().strip()
     except OSError:
         return f"process {pid}"

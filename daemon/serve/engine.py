@@ -245,7 +245,8 @@ class EngineSupervisor:
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:
-            if isinstance(error, ForbiddenSetupError) and not self._has_come_up:  # after one start, suspect the config
+            # Once an engine has come up, a version's new config may be the cause instead of the flags.
+            if isinstance(error, ForbiddenSetupError) and not self._has_come_up:
                 why = (error.__cause__ or error).args[0]
                 return _End(why, code=keeper.CANNOT_RUN, refused=True, remedy="")
             partly_loaded = isinstance(error, PartlyLoadedError)

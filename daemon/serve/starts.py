@@ -43,7 +43,7 @@ _HOST: Final = re.compile(
 
 
 class HostBrokenError(Exception):
-    """The host has used up `max_starts`, and there is no older version to try."""
+    """The host has used up `max_starts` or cannot run the engine at all, and has no older version to try."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,9 +156,8 @@ class Starts:
             is_final = failure.certain or failure.hopeless or self.exhausted
             self._tries = self._tries if self.is_like_failed(failure.version, failure.fingerprint) else 0
             is_plausible = elsewhere.served and not failure.suspects_values and self._is_like_started(failure)
-            tries = (
-                max(_TRIES, self._max_starts) if is_plausible else _TRIES
-            )  # retry a transient fault before a fallback
+            # A fault that may be transient gets more tries before a fallback.
+            tries = max(_TRIES, self._max_starts) if is_plausible else _TRIES
             self._tries = max(self._tries + 1, tries if is_final else 0)
             delay_s = doubled(_RETRY_S, self._tries - tries, _MAX_RETRY_S) if self._tries >= tries else 0.0
             self.failure, self.retry_at_s, self._fell_back = failure, now_s + delay_s, False

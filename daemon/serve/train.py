@@ -137,7 +137,7 @@ def _is_held(file: IO[str]) -> bool:
 
 
 class Training:
-    """Runs one task of a job. Signals go only to its command, so that the daemon stays up for a last publish."""
+    """Runs one task of a job. While its command runs, that gets the signals, and the daemon stays up for it."""
 
     def __init__(self, seat: Seat, stream: str, command: Sequence[str], linger_s: float) -> None:
         self._seat = seat

@@ -240,7 +240,8 @@ class VersionChoice:
         serving = {each.serving for each in ready if each.serving is not None}
         older = [each for each in known if each.epoch == version.epoch and each.version < version.version]
         refused = {int(found[1]) for host in hosts if host.node != own and (found := _REFUSAL.search(host.problem))}
-        newest = max(serving, default=-1)  # a refusal above this also counts against the later versions
+        # A refusal also counts against later versions until one is served, because hosts do not try every version.
+        newest = max(serving, default=-1)
         return Elsewhere(
             served=newest >= version.version,
             started=any((each.serving, each.method) == (version.version, "start") for each in ready),

@@ -38,7 +38,7 @@ async def test_serve_ends_after_one_start_if_half_of_the_experts_are_dropped(set
         await serve.until(lambda: "stopping vllm" in serve.log, running=False)
         assert "no rank loads 'model.layers.0.mlp.experts.2.down_proj.weight' (one of 12 " in serve.log
         assert await serve.ended() == Exit.ENGINE
-        assert serve.log.count("starting vllm on version") == 1
+        assert serve.log.count('"starting vllm on version') == 1
 
 
 @pytest.mark.real_start

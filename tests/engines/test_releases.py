@@ -112,4 +112,4 @@ class TestForbiddenReloads:
         async with Serve(root, arguments, environment | {"SGLANG_K3_SHARDED_MOE": "1"}, 900) as serve:
             assert await serve.ended() == Exit.ENGINE
         assert "SGLANG_K3_SHARDED_MOE=0" in serve.log.splitlines()[-1]
-        assert serve.log.count("starting sglang on version 2") == 1
+        assert serve.log.count('"starting sglang on version 2') == 1

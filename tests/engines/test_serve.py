@@ -141,7 +141,7 @@ async def test_a_renamed_tensor_and_an_unknown_model_type_leave_the_last_good_ve
         version, text = await generate()
         assert (version, text != fresh[1]) == ("4", True)
         assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
-        assert re.findall(rf"starting {kind} on version (\d)", serve.log) == ["1", "1", "3", "3", "1"]
+        assert re.findall(rf'"starting {kind} on version (\d)', serve.log) == ["1", "1", "3", "3", "1"]
 
 
 class TestRepackedAndSharded:

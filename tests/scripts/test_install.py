@@ -188,7 +188,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
     service.run("publish", "/srv/model", "--stream", "qwen")  # it needs the kernel; the background may get no CPU time
     assert list(kernels.rglob("*.hash_each-*.nbc"))
     assert "was not compiled" not in service.log, "a child has compiled it"
-    assert service.log.count("compiling kernels") == 1
+    assert len(re.findall("(?<!still )compiling kernels", service.log)) == 1
 
     first = service.pid
     service.manager.kill("patchswarm", signal.SIGKILL)
@@ -215,7 +215,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
     assert service.manager.show("patchswarm", "Result") == "success", "it stopped within TimeoutStopSec"
     service.control("start")
     assert service.client.status("qwen").stream == "qwen"
-    assert service.log.count("compiling kernels") == 1, "what was compiled is kept"
+    assert len(re.findall("(?<!still )compiling kernels", service.log)) == 1, "what was compiled is kept"
 
 
 @pytest.mark.extended

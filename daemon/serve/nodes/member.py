@@ -155,7 +155,10 @@ class MemberNode:
         self._update(port=port)
         connector = aiohttp.TCPConnector(ssl=self._credentials.client, use_dns_cache=False)
         timeout, heard_s = aiohttp.ClientTimeout(_ANSWER_S), time.monotonic()
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout, response_class=_Response) as session:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._phases.end)
+            session = aiohttp.ClientSession(connector=connector, timeout=timeout, response_class=_Response)
+            await stack.enter_async_context(session)
             while True:
                 self._changed.clear()
                 answer = await self._ask(session)

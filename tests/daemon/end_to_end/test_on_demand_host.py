@@ -103,7 +103,7 @@ def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tm
     run.check(host, 3, asked=3)
     assert host.client.status(run.stream).current.version == 5
     assert (run.files(host).version, run.files(host).pending_steps) == (3, 2)
-    assert re.fullmatch(rf"a lease by .+ \(process {os.getpid()}\)", run.files(host).rebuild_reason)
+    assert re.fullmatch(rf"a lease by .*process {os.getpid()}\)?", run.files(host).rebuild_reason)
     until(lambda: re.search(rf'"files rebuilt".*"{run.stream}"|"{run.stream}".*"files rebuilt"', host.log.read_text()))
     host.client.pull(run.stream, tmp_path / "out")
     assert files_of(tmp_path / "out") == run.truth[5]

@@ -4,11 +4,11 @@ import pytest
 
 pytest.importorskip("torch")
 
-from daemon.engines.sharded_model import ModelWorker, save
+from daemon.engines.sharded_model import ModelWorker, checkpoint, save
 
 from daemon.gateway import host
 
-from .test_loader import head, serve, step, weights  # noqa: F401
+from .test_loader import Deriving, head, serve, step, weights  # noqa: F401
 
 
 async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, step, head, root, monkeypatch):  # noqa: F811
@@ -20,3 +20,15 @@ async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, ste
         move = (await gateway.at(2)).moves[-1]
         assert (move.method, move.checked, refreshed) == ("delta", False, [])
         assert (await step(gateway, 3)).checked
+
+
+async def test_an_engine_with_a_stale_module_reloads_nothing_for_it(serve, step, head, root, vllm):  # noqa: F811
+    vllm.workers = [ModelWorker(Deriving(rank, checkpoint(9))) for rank in (0, 1)]
+    async with serve() as gateway:
+        await step(gateway, 1)
+        await step(gateway, 2)
+        await gateway.until(lambda status: status.stale_modules)
+        await head.publish(host.STREAM, save(root / "same", weights(2)))
+        move = (await gateway.at(3)).moves[-1]
+        assert (move.reason, move.checked) == ("the engine has the plugin", False)
+        assert (await step(gateway, 4)).checked

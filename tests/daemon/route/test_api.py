@@ -123,7 +123,7 @@ async def test_a_pause_that_only_a_minority_accepts_succeeds_with_a_warning(flee
         answer = await fleet.router.ask("/pause", {})
     assert (answer.status, answer.headers["X-Patchswarm-Gateways"]) == (200, "1/3")
     warnings = [(each["event"], each["confirmed"]) for each in logged if each["log_level"] == "warning"]
-    assert warnings == [("only a minority of the gateways confirmed a call", "1 of 3")]
+    assert warnings == [("not every gateway confirmed a call", "only a minority, 1 of 3")]
 
 
 async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet, monkeypatch):

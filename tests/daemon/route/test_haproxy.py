@@ -497,18 +497,31 @@ async def test_the_command_follows_gateways_of_a_real_fleet(root):
             route.terminate()
             log += (await route.communicate())[1].splitlines()
         assert route.returncode == 0
-        assert [line for line in log if json.loads(line)["level"] != "info"] == []
+        # On a stalled machine, the check of the gateway that has left can be reported before its removal.
+        assert [line for line in log if json.loads(line)["level"] != "info" and b"health check" not in line] == []
 
 
 async def test_a_gateway_that_fails_its_check_is_warned_of_unless_it_is_removed_at_once(site, monkeypatch):
-    monkeypatch.setattr(haproxy_log, "LEAVING_S", 0.5)
+    """The lines are HAProxy's own. They are played again without a pause, so that no stall can come between them."""
+    lines, note = [], haproxy_log.HaproxyLog.note
+    monkeypatch.setattr(haproxy_log.HaproxyLog, "note", lambda _self, line: lines.append(line))
+    monkeypatch.setattr(haproxy_log, "LEAVING_S", 0)
     leaving, dying = await site.gateway(1), await site.gateway(1)
+    haproxy, _ = await site.router([leaving, dying])
+    await asyncio.gather(leaving.close(), dying.close())
+    await until(lambda: sum("is DOWN, reason" in line for line in lines) >= 2)
+    await haproxy.sync([dying.worker])
+    await until(lambda: any("was DOWN and now enters maintenance" in line for line in lines))
     with capture_logs() as logged:
-        haproxy, _ = await site.router([leaving, dying])
-        await asyncio.gather(leaving.close(), dying.close())
-        await until(lambda: any(f"{leaving.address} is DOWN, reason" in each["event"] for each in logged))
-        await haproxy.sync([dying.worker])
-        await until(lambda: any(each.get("server") == dying.address and "reason" in each for each in logged))
-        await asyncio.sleep(haproxy_log.LEAVING_S)  # the other's would be due by now
+        log = haproxy_log.HaproxyLog()
+        for line in lines:
+            note(log, line)
+        await until(lambda: not log._failed)
     warnings = [(each["event"], each.get("server")) for each in logged if each["log_level"] not in {"debug", "info"}]
     assert warnings == [("gateway failed its health check", dying.address)]
+
+
+def test_haproxy_is_not_blocked_by_a_router_that_does_not_read_its_log():
+    ours, theirs = haproxy_log.log_sockets()
+    with ours, theirs:
+        assert os.write(theirs.fileno(), bytes(1 << 24)) < 1 << 24

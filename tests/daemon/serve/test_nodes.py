@@ -172,7 +172,7 @@ async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, 
             assert "has storage.rebuild on_demand, but node 0 has each_step" in each.log
         async with node(1, "--rebuild", "each-step", engine=("--exit", "2")):
             assert await first.ended() == Exit.ENGINE
-    assert ("vllm cannot start: on node 1 (" in first.log, first.log.count("starting vllm")) == (True, 1)
+    assert ("vllm cannot start: on node 1 (" in first.log, first.log.count('"starting vllm')) == (True, 1)
 
 
 @pytest.mark.extended

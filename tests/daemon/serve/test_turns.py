@@ -107,7 +107,7 @@ async def test_engines_restart_one_by_one_while_the_others_serve_and_training_go
         await client.wait_fleet("qwen", 3, timeout_s=120)
     for serve in engines:
         assert await generated(serve.session, serve.url) == (3, 3)
-        assert serve.log.count("starting vllm") == 2
+        assert serve.log.count('"starting vllm') == 2
         assert "check that the engine is running" not in serve.log
 
 
@@ -125,7 +125,7 @@ async def test_the_others_stop_if_the_first_fails_and_a_later_version_needs_no_r
         await serve.serving(4)
         assert await generated(serve.session, serve.url) == (4, 4)
     await saying(engines, "needs a restart", 0)
-    assert [serve.log.count("starting vllm") for serve in stopped] == [1, 1]
+    assert [serve.log.count('"starting vllm') for serve in stopped] == [1, 1]
 
     await publish(head, root, 5, rope_theta=2)
     for serve in engines:
@@ -193,6 +193,6 @@ async def test_a_reload_waits_for_its_turn_and_gives_way_to_a_restart(head, root
             other_is(Reload.SERVING)
             await serve.serving(new)
             assert await generated(serve.session, serve.url) == (new, new)
-            assert serve.log.count("starting vllm") == old
+            assert serve.log.count('"starting vllm') == old
         status = (await serve.ask("/patchswarm/status"))[1]
         assert (status["note"], status["turn"]["reload"]) == ("", "serving")

@@ -110,7 +110,7 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
 
         crash(serve)
         await serve.serving(1, starts=3)
-        assert (starts(serve), serve.log.count("restoring the files")) == ([1, 2, 2, 1, 1], 1)
+        assert (starts(serve), serve.log.count('"restoring the files')) == ([1, 2, 2, 1, 1], 1)
 
         await cluster.publish(BAD, numbered=False)
         await serve.serving(1, starts=4)
