@@ -66,7 +66,7 @@ SHELL = {
     ),
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
-        "python3 -m venv ~/patchswarm-tutorial/vllm": Read("needs a GPU"),
+        "python3 -m venv ~/patchswarm-tutorial/vllm-env": Read("needs a GPU"),
         "XDG_CACHE_HOME": Read("installs the engine", ("scripts/test_engines",)),
         "cd ": Read("downloads a model"),
         **dict.fromkeys(("flags=", "patchswarm check", "patchswarm init", "patchswarm serve"), Run()),

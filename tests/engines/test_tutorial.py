@@ -14,7 +14,7 @@ pytestmark = pytest.mark.real_start
 
 async def test_the_tutorial_trains_on_each_version_and_ends_with_the_trainers_weights(setup, root):
     models.write_model(root / "model")
-    (root / "vllm").symlink_to(install(setup.split("-")[0]))
+    (root / "vllm-env").symlink_to(install(setup.split("-")[0]))
     environment = serve_with("vllm", root)[1] | {"XDG_CACHE_HOME": str(root / "cache")}
     printed = await paste(script_of("docs/tutorial.md"), root, environment=environment, timeout_s=1100)
 
