@@ -5,6 +5,7 @@ import gc
 import shutil
 import signal
 import subprocess
+import zlib
 from collections import Counter
 
 import pytest
@@ -22,9 +23,9 @@ LONG_FIRST = (
     "docs/",
     "scripts/",
     "property/",
-    "daemon/",
-    "security/",
+    "daemon/serve/",
 )
+SHORT_LAST = "protocol/"
 
 settings.register_profile("patchswarm", deadline=None, print_blob=True)
 settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25)
@@ -45,7 +46,7 @@ def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
-        if not item.get_closest_marker("real_sync"):
+        if not (item.get_closest_marker("real_sync") or item.get_closest_marker("extended")):
             no_sync.apply(patch.setattr)
         return (yield)
 
@@ -100,8 +101,14 @@ def pytest_collection_modifyitems(config, items):
             cases[item.parent, item.originalname] += 1
             if cases[item.parent, item.originalname] > marker.args[0]:
                 item.add_marker("extended")
-    if hasattr(config, "workerinput"):  # long files first, so that all workers end together on short ones
-        items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{start}") for start in LONG_FIRST])
+    if hasattr(config, "workerinput"):
+        items.sort(key=_place)
+
+
+def _place(item):
+    """Have workers end together on short files, and mix folders that mostly wait with folders that compute."""
+    file = item.nodeid.partition("::")[0].removeprefix("tests/")
+    return [not file.startswith(start) for start in LONG_FIRST], file.startswith(SHORT_LAST), zlib.crc32(file.encode())
 
 
 @pytest.fixture

@@ -158,12 +158,14 @@ def main():
         for variant in importlib.import_module("patchswarm.daemon.runtime.compiler").all_variants():
             variant.load()
     getattr(importlib.import_module("patchswarm"), "Client", None)  # loads the client, if this release exports it
-    runpy.run_path(str(Path(__file__).with_name("no_sync.py")))["apply"]()
+    skip_syncs = runpy.run_path(str(Path(__file__).with_name("no_sync.py")))["apply"]
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=os.dup(0)) as control:
         request, descriptors = serve(control)
     inherit(request, descriptors)
+    if not request["syncs"]:
+        skip_syncs()
     if request["argv"][1:2] == ["serve"]:
         request = split_off_keepers(request)
     sys.argv = request["argv"]

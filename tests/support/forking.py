@@ -2,8 +2,9 @@
 
 conftest.py puts this `Popen` in the place of the standard one. A forked command is a child of the test's process with
 its own pid, environment, working directory, streams, limits and random numbers. It differs from the real program in
-four ways: the daemon's modules are loaded already, /proc shows the server's command line and environment, it shares
-the server's seed for `hash()`, and it does not wait for the disk. A test to which that matters is marked `real_start`.
+three ways: the daemon's modules are loaded already, /proc shows the server's command line and environment, and it
+shares the server's seed for `hash()`. A test to which that matters is marked `real_start`. A forked command flushes
+its files only if the test does (see no_sync.py).
 
 Commands on a host of the WAN lab are forked too, and so is the daemon that a forked `serve` starts. Any other command
 line starts for real, such as one that goes through a shell.
@@ -160,6 +161,7 @@ class Popen(RealPopen):
             "environment": environment | variables,
             "cwd": Path(call["cwd"] or ".").resolve(strict=True),
             "umask": _umask() if call["umask"] < 0 else call["umask"],
+            "syncs": inspect.isbuiltin(os.fsync),
             "cpus": os.sched_getaffinity(0),
             "limits": {kind: resource.getrlimit(kind) for kind in LIMITS},
         }

@@ -1,7 +1,6 @@
 """Spare tests the wait for the disk. A killed process loses nothing by it, and crashing.py models power loss.
 
-conftest.py applies this to the test's own process, unless the test is marked `real_sync`. The fork server applies it to
-every command and daemon that it starts.
+This applies to a test's own process and to the commands that it forks, unless it is marked `real_sync` or `extended`.
 """
 
 import os

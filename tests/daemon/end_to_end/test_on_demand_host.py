@@ -11,6 +11,8 @@ import pytest
 from daemon.conftest import WAIT_S, fleet_of
 from support.checkpoints import files_of, model, stepped, weights, write
 
+pytestmark = pytest.mark.real_sync  # only flushed pages can leave memory
+
 
 def configure(node, **storage):
     """Set keys of a stopped node's [storage] table."""
@@ -150,6 +152,7 @@ def test_the_slot_leaves_memory_after_a_lease_and_after_a_verification(run):
     until(lambda: not cached_bytes())
 
 
+@pytest.mark.extended
 def test_pending_steps_survive_a_kill_and_a_change_of_the_setting_without_the_network(own_run):
     run, host = own_run, add_host(own_run.fleet, "host", rebuild="each_step", slots=2)
     run.step(host, count=2)
