@@ -8,6 +8,7 @@ from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.storage.errors import StorageError
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failing", ["maintain", "maintained"])
 async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing):
     def fail(*_):

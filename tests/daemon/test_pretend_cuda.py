@@ -125,6 +125,7 @@ WAYS = {
 }
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("way", WAYS)
 async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(client, cuda, root, way):
     def transfers(count):
@@ -144,6 +145,7 @@ async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(cli
     assert 0 < await asyncio.to_thread(transfers, 64) <= await asyncio.to_thread(transfers, 2)
 
 
+@pytest.mark.extended
 async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, root):
     hf_models = pytest.importorskip("support.hf_models")
 
@@ -272,6 +274,7 @@ def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, l
     assert weights.verify(new).mismatched == ()
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 async def test_a_pause_takes_as_many_transfers_and_python_calls_for_many_tensors_as_for_few(client, cuda, root, device):
     def costs(count):

@@ -47,6 +47,7 @@ def held(home, how):
         yield process
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("locks", ["shared locks", "local locks"])
 def test_every_command_names_the_other_machine_and_the_remedy(home, locks):
     with held(home, locks) as other:

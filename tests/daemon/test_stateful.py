@@ -215,7 +215,7 @@ async def play(root, seed, rounds):
         await run.check()
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", seeds(2))
 async def test_commands_in_any_order_keep_the_fleet_on_the_latest_version(root, seed):
     await play(root, seed, rounds=1)

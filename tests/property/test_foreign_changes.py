@@ -151,7 +151,7 @@ async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_version
         assert all(step.source for step in fleet.nodes["head"].driver.swarm.gossip.routes(STREAM) if step.version == 2)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 async def test_every_version_is_the_published_tree(slots, seed):

@@ -74,6 +74,7 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
         assert again.node.service.hosts.vouches().revocations == 1
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("publishes", [False, True])
 async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(
     head, fleet, monkeypatch, publishes

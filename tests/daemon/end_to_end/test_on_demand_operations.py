@@ -116,6 +116,7 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     assert heir.client.publish(tmp_path / "3", stream=run.stream).changed_fraction < 0.01
 
 
+@pytest.mark.extended
 def test_pending_steps_count_as_a_copy_and_the_last_one_is_guarded(run, tmp_path):
     first, last = add_host(run.fleet, "first"), add_host(run.fleet, "last")
     run.step(first, last, count=4)

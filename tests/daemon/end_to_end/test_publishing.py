@@ -79,6 +79,7 @@ def test_a_live_model_follows_its_base_folder_as_a_small_step(fleet, stream, tmp
     assert 0 < publisher.last.patch_bytes < publisher.last.full_bytes / 50
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("steps", [1, 3])
 def test_engines_wait_for_the_bytes_of_a_restarted_slime_run(fleet, stream, tmp_path, monkeypatch, steps):
     args = Namespace(patchswarm_stream=stream, patchswarm_socket=fleet.head.home / "patchswarm.sock")

@@ -136,6 +136,7 @@ def test_subfolders_symlinks_and_side_files_of_every_kind(fleet, stream, tmp_pat
         assert not (lease.path / "only-in-1").exists()
 
 
+@pytest.mark.extended
 def test_a_file_that_grows_shrinks_and_goes(fleet, stream, tmp_path, random):
     blob = random.bytes(5 << 20)
     for number, side in enumerate(

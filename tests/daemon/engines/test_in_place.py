@@ -155,6 +155,7 @@ async def test_a_model_that_holds_another_version_is_left_as_it_is(fleet, build)
     assert same(engine, Engine(fleet.versions[1]))
 
 
+@pytest.mark.extended_after(1)
 async def test_a_parameter_that_was_transformed_after_loading_is_refused(fleet, build):
     engine = build(fleet.versions[0])
     name = "model.layers.0.mlp.down_proj.weight"

@@ -195,6 +195,7 @@ def renamed(tensors, old, new):
     return {name.replace(old, new): each for name, each in tensors.items()}
 
 
+@pytest.mark.extended_after(17)
 @pytest.mark.parametrize("layout", repacking.MOVES)
 async def test_every_probed_layout_takes_steps_and_finds_a_flipped_bit(rig, device, layout, monkeypatch):
     monkeypatch.setattr(comparison, "STEP_ELEMENTS", 100)

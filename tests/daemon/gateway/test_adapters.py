@@ -55,6 +55,7 @@ async def test_an_adapter_that_an_earlier_gateway_loaded_is_replaced(open_gatewa
     assert engine.adapters == {"poet": str(node.slots / "poet" / "v11")}
 
 
+@pytest.mark.extended_after(1)
 async def test_a_failed_adapter_leaves_the_model_serving(gateway, node, engine):
     path = "/v1/load_lora_adapter" if engine.kind == "vllm" else "/load_lora_adapter"
     engine.faults[path] = ["refuse"] * 1000

@@ -7,6 +7,7 @@ from daemon.gateway.test_reload_turns import WAITS, occupy
 from patchswarm import AsyncClient
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("is_checked", [True, False])
 async def test_the_delta_check_and_repacked_tensors_wait_without_another_rebuild(idle, is_checked):  # noqa: F811
     await idle.start(delta_check=is_checked)

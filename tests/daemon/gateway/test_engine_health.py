@@ -158,6 +158,7 @@ async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node,
     request.cancel()
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("kind", ["vllm", "openai"])
 async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(
     local, node, kind, monkeypatch

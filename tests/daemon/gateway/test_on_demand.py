@@ -246,6 +246,7 @@ async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(
     assert (moves[0].relative, moves[0].checked) == (True, True)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("late", "expected"), [((), [(3, "delta"), (5, "delta"), (6, "delta")]), ((7, 8), [(3, "delta"), (8, "full")])]
 )

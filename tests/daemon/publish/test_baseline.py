@@ -105,6 +105,7 @@ async def test_a_base_is_never_only_in_ram(rig):
         assert rig.copies() == (0, 1)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("waits", [False, True], ids=["publish at once", "by itself"])
 @pytest.mark.parametrize("is_lost", [False, True], ids=["torn", "lost"])
 async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypatch, waits, is_lost):
@@ -127,7 +128,7 @@ async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypa
         await until(lambda: rig.head.node.replicas[STREAM].base.source is None)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("baseline", "is_touched"), [("auto", False), ("standby", False), ("auto", True)])
 async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, monkeypatch, baseline, is_touched):
     def slowly(*arguments):
@@ -215,6 +216,7 @@ async def test_the_third_slot_of_an_earlier_release_is_freed(rig):
         await until(lambda: [each.version for each in rig.slots.slots()] == [3, 3])
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("is_running", [False, True], ids=["reboot", "logout"])
 async def test_the_version_after_a_loss_of_the_ram_is_an_ordinary_step(rig, is_running):
     async with rig.running():

@@ -30,6 +30,7 @@ async def rolled_back(cluster, version):
     return await cluster.served("head", (await asyncio.to_thread(cluster.client().rollback, STREAM, version)).version)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("cluster", [1, 2], indirect=True)
 @pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
 async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):

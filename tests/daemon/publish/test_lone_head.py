@@ -38,6 +38,7 @@ def signed_by(head):
     return {(each.version, each.attempt) for each in (*gossip.manifests.values(), *gossip.transitions.values())}
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("harm", [lose, damage])
 async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get_it(root, harm):
     async with head_of(root) as head:

@@ -60,6 +60,7 @@ async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root
         assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == 2]
 
 
+@pytest.mark.extended
 async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch):
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
     async with Cluster(root) as cluster:
@@ -172,6 +173,7 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
         await cluster.until(lambda: not cluster.of_stream("host"))
 
 
+@pytest.mark.extended
 async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(root):
     async with Cluster(root) as cluster:
         await cluster.join("trainer")

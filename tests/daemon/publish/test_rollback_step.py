@@ -1,6 +1,7 @@
 """A rollback without a slot encodes window by window, whatever the two versions' layouts are."""
 
 import numpy as np
+import pytest
 from daemon.single import member_of
 from support.homes import STREAM, Cluster
 from support.streams import model, read_tree, safetensors_bytes, write_tree
@@ -32,6 +33,7 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
         assert read_tree((await host.committed("s", 3)).path) == wanted
 
 
+@pytest.mark.extended
 async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root, monkeypatch):
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
     async with Cluster(root) as cluster:

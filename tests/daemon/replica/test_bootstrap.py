@@ -84,6 +84,7 @@ async def test_a_join_resumes_after_a_restart_and_refetches_only_what_changed_sh
     assert sorted(block for block in source.served if block > 1) == list(range(2, BLOCKS))
 
 
+@pytest.mark.extended
 async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head, root):
     source = Source(head, root)
     await source.publish()

@@ -358,7 +358,7 @@ async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in
     assert [event for event in events if event != "mark"][-2:] == ["files", "commit"]
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("fits", [True, False])
 async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair, monkeypatch, fits):
     steps = 9
@@ -384,6 +384,7 @@ async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair
     assert (changes and [log.target.version for log in changes.logs]) == (list(range(2, 11)) if fits else None)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("is_large", "on_tmpfs", "passes"), [(True, False, 1), (True, True, 3), (False, False, 3)])
 async def test_a_host_that_rebuilds_at_each_step_makes_one_pass_if_its_slot_is_read_from_a_disk(
     pair, monkeypatch, is_large, on_tmpfs, passes

@@ -185,6 +185,7 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
     await member.node.service.release(STREAM, held.lease)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
 async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, monkeypatch, removed):
     monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.05)

@@ -114,6 +114,7 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
     assert run.size <= sum(run.written) <= most_written * run.size
 
 
+@pytest.mark.extended
 async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(run):
     hosts = [await run.add(name) for name in "xyz"]
     await until(lambda: all(len(list(host.driver.swarm.connected())) == 3 for host in hosts))

@@ -68,6 +68,7 @@ def damage(member, steps, *, changed):
     return after
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(slots, monkeypatch):
     async with fleet_of(slots=slots) as (steps, member, client):
@@ -142,6 +143,7 @@ async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, ba
         assert (await client.status(STREAM)).proven
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_on_read_hashes_nothing_until_the_files_are_read(slots, monkeypatch, tmp_path):
     async with fleet_of(slots=slots, verify="on_read") as (steps, member, client):

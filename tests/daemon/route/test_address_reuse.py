@@ -42,6 +42,7 @@ async def own_haproxy(config, folder):
         yield router
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("other", "is_own", "name"),
     [({"stream": "llama"}, False, "127.0.0.1"), ({"cluster": "f" * 32}, True, "localhost")],

@@ -189,6 +189,7 @@ async def test_no_call_without_the_token_changes_the_routers_state_or_renews_its
     assert (vars(fleet.api), len(only.engine.calls)) == (before, calls)
 
 
+@pytest.mark.extended
 async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root):
     try:
         find_haproxy()

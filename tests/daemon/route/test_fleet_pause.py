@@ -234,6 +234,7 @@ async def test_a_caller_without_the_token_changes_nothing_through_a_gateway_that
         assert (await router.ask("/pause", {}, headers=token)).headers["X-Patchswarm-Gateways"] == "2/2"
 
 
+@pytest.mark.extended
 async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
     async def gateway(token, version, delay_s=0.0):
         async def answer(request):

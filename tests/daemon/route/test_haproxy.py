@@ -184,6 +184,7 @@ async def test_a_running_request_survives(site, fault, name, haproxy_version):
     assert (await complete(client)).json()["error"]["type"] == "NoGateway"
 
 
+@pytest.mark.extended_after(1)
 @with_and_without_relay
 async def test_tokens_and_certificates_are_checked(site, tmp_path, haproxy_version):
     good, untrusted = write_certificate(tmp_path / "good"), write_certificate(tmp_path / "untrusted")
@@ -308,6 +309,7 @@ async def test_a_session_keeps_its_gateway_as_its_prompts_grow_until_that_one_la
         assert (answer.status, answer.headers["X-Patchswarm-Gateway"]) == (200, gateway.address)
 
 
+@pytest.mark.extended_after(1)
 @with_and_without_relay
 async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(site, haproxy_version):
     gateway = await site.gateway(1, "localhost")
@@ -321,6 +323,7 @@ async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(sit
     assert await served_by(client) == gateway.address
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
 @with_and_without_relay
 async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_requests(site, root, haproxy_version):

@@ -88,6 +88,7 @@ def waits(monkeypatch):
     return check
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("connection", ["keep-alive", "close"])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, root, waits, has_tls, connection):  # noqa: F811
@@ -172,6 +173,7 @@ async def test_a_routers_daemon_delivers_the_tail_from_a_host_that_has_gone_befo
         await stopping
 
 
+@pytest.mark.extended
 async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that_has_stopped(fleet, root):  # noqa: F811
     async with (
         tunneled(fleet, root) as path,

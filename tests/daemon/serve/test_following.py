@@ -36,6 +36,7 @@ def serve(head, root):
     return start
 
 
+@pytest.mark.extended
 async def test_a_new_host_fetches_what_it_serves_and_counts_only_there(head, root, serve):
     await publish(head, root, 1, "qwen", "llama")
     async with (

@@ -27,13 +27,8 @@ async def step(cluster, *config):
     assert await cluster.member.node.service.wait("qwen", cluster.count, 60)
 
 
-@pytest.mark.parametrize(
-    ("rebuild", "slots"),
-    [
-        ("each_step", 1),
-        *(pytest.param(*each, marks=pytest.mark.extended) for each in [("each_step", 2), ("on_demand", 1)]),
-    ],
-)
+@pytest.mark.extended
+@pytest.mark.parametrize(("rebuild", "slots"), [("each_step", 1), ("each_step", 2), ("on_demand", 1)])
 async def test_an_engine_without_the_plugin_starts_while_another_load_holds_a_step_up(root, rebuild, slots):
     async with cluster_of(root, slots=slots, rebuild=rebuild) as cluster:
         service = cluster.member.node.service

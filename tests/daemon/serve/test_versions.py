@@ -92,7 +92,8 @@ async def generated(serve):
     return int(answer["weight_version"]), int(answer["choices"][0]["text"])
 
 
-@pytest.mark.parametrize("rebuild", [pytest.param("each_step", marks=pytest.mark.extended), "on_demand"])
+@pytest.mark.extended
+@pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_next_good_one(root, rebuild):
     async with cluster_of(root, slots=1, rebuild=rebuild) as cluster, cluster.serve("--max-starts", "1") as serve:
         await cluster.publish()

@@ -279,6 +279,7 @@ async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it
         assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("lack", ["nothing", "limit", "free memory", "a right guess"])
 async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, lack):
     async with fleet_of() as fleet:

@@ -92,6 +92,7 @@ async def test_another_user_needs_the_right_to_publish(root, monkeypatch):
             await asyncio.to_thread(Channel, config.local.socket, "s", 60)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("trainer_asks", [True, False], ids=["current trainer", "released trainer"])
 async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatch, trainer_asks):
     publisher, tensors = Publisher("s", client=Client(head.config.local.socket)), state()
@@ -112,6 +113,7 @@ async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatc
     assert bool(by_python) is not trainer_asks
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("dtype", "count"), [("F4", 4096), ("U8", 2048), ("BF16", 1024), ("I64", 256)])
 async def test_a_small_tensor_whose_sparse_record_would_be_too_large_arrives_whole(head, dtype, count):
     publisher, rng = Publisher("s", client=Client(head.config.local.socket)), np.random.default_rng(0)

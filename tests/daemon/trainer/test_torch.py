@@ -184,6 +184,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.extended
 def test_dtensors_of_two_ranks_become_one_version(head, staging, tmp_path):
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3] / ".tooling"), "OMP_NUM_THREADS": "1"}
     ranks = [

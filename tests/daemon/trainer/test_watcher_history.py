@@ -64,6 +64,7 @@ async def test_no_step_is_replayed_after_the_restore_of_an_older_backup(cluster,
     assert await cluster.served("host", 4) == model(1, 4)
 
 
+@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("label", ["{name}", "one run"])
 async def test_lost_state_replays_nothing_and_undoes_no_rollback(cluster, label):
     await watched(cluster, 1, 2, 3, label=label)

@@ -552,6 +552,7 @@ def test_a_connection_that_is_only_slow_stays_open():
     assert world.hangups[head.name] == world.hangups[other.name] == 0
 
 
+@pytest.mark.extended
 def test_an_idle_fleet_sends_few_messages():
     world = World()
     hosts = world.fleet(a=7, b=7, c=7)

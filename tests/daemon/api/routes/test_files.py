@@ -305,6 +305,7 @@ def test_a_file_cut_short_under_the_reader_cuts_the_connection(api):
     api.wait_for(lambda service: service.open_readers == 0)
 
 
+@pytest.mark.extended_after(1)
 def test_the_api_stops_though_callers_still_wait(api):
     """The fixture stops it, and fails when that takes too long or logs an error."""
     api.commit(1, more={"big.bin": BIG})
