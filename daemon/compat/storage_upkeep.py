@@ -83,7 +83,7 @@ class RetentionMembers:
     def protecting(self: Any, patches: Iterable[Transition]) -> Iterator[None]:
         """Keep these patches while the context lasts."""
         if "_protected" not in vars(self):
-            in_use, self._protected = self._in_use, Counter()
+            in_use, self._protected = self._in_use, Counter[bytes]()
             self._in_use = lambda replica: in_use(replica) | self._protected.keys()
         attempts = Counter(patch.attempt for patch in patches)
         self._protected += attempts

@@ -64,7 +64,8 @@ class HaproxyLog:
         level, text = parts.groups()
         if failed := _FAILED.search(text):
             if failed[1] not in self._failed:
-                self._failed[failed[1]] = asyncio.get_running_loop().call_later(LEAVING_S, self._warn, *failed.groups())
+                loop = asyncio.get_running_loop()
+                self._failed[failed[1]] = loop.call_later(LEAVING_S, self._warn, failed[1], failed[2])
         elif (removed := _REMOVED.search(text)) and (warning := self._failed.pop(removed[1], None)):
             warning.cancel()
         if failed or level == "NOTICE" or not text or _ROUTINE.search(text):

@@ -61,6 +61,7 @@ def write_served_checkpoints(folder):
         write_quantized(folder / "bf16", folder / name, name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(EXAMPLES))
 async def test_every_example_of_the_page_runs_as_it_stands(machine, root, name):
     left_out = []

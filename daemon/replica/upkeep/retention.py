@@ -213,7 +213,7 @@ class Retention:
 
     def _in_use(self, replica: Replica) -> set[bytes]:
         """Return the publish IDs of the patches that a download, a build, a read or a pending step needs."""
-        used = self._driver.view.planned(replica.stream) | replica.schedule.needed()
+        used = {*self._driver.view.planned(replica.stream), *replica.schedule.needed()}
         used |= replica.reader.patches.kept.keys()
         return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
 

@@ -219,6 +219,7 @@ def encode_xor(old: Path, new: Path, _work: Path) -> Patch:
 Encoder = Callable[[Path, Path, Path], Patch]
 OURS: dict[str, Encoder] = {"patchswarm": encode_ours}
 ARC: dict[str, Encoder] = {version: partial(encode_arc, version) for version in ("arc_v2", "arc_v3")}
+ALL: dict[str, Encoder] = {**OURS, "four bands": partial(encode_ours, bands=4), **ARC, "xor_zstd": encode_xor}
 
 
 def compare(encoders: dict[str, Encoder], old: Path, new: Path, work: Path) -> dict[str, dict[str, float]]:
@@ -248,8 +249,7 @@ def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
         work = Path(folder)
         peaks: list[Any] = []
         for old, new in pairwise(train(work, 1 if quick else 3, peaks)):
-            codecs = {**OURS, "four bands": partial(encode_ours, bands=4), **ARC, "xor_zstd": encode_xor}
-            cases = compare(codecs, old / "BF16", new / "BF16", work)
+            cases = compare(ALL, old / "BF16", new / "BF16", work)
             others = {"FP32": compare(OURS, old / "FP32", new / "FP32", work)}
             for form in (*QUANTIZED, RECOMPUTED):
                 pair = quantize(old, form, work / "start"), quantize(new, form, work / "start")
