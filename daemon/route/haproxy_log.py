@@ -32,7 +32,7 @@ _ROUTINE: Final = re.compile(
 def log_sockets() -> tuple[socket.socket, socket.socket]:
     """Return our end and HAProxy's of its standard error. If we stop reading, it drops lines and goes on serving."""
     ours, theirs = socket.socketpair()
-    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", 0, 1000))  # a millisecond
+    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", 0, 1000))  # rounded up to a timer tick
     ours.setblocking(False)
     return ours, theirs
 

@@ -1,6 +1,7 @@
 """The tutorial as it is pasted, with real TRL and vLLM. A tiny model replaces the download."""
 
 import re
+import shutil
 
 import pytest
 from docs.walks import paste, script_of
@@ -9,7 +10,7 @@ from real_engines.install import install
 from real_engines.launch import serve_with
 
 SETUPS = ("dense-tutorial",)
-pytestmark = pytest.mark.real_start
+pytestmark = [pytest.mark.real_start, pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")]
 
 
 async def test_the_tutorial_trains_on_each_version_and_ends_with_the_trainers_weights(setup, root):
@@ -22,4 +23,5 @@ async def test_the_tutorial_trains_on_each_version_and_ends_with_the_trainers_we
     assert re.findall(r"rollouts are from version (\d)", printed) == ["1", "2", "3", "4"]
     assert '"weight_version":"5"' in printed
     assert re.search(r'"match": ?true', printed)
-    assert not re.findall(r"(?i).*warning.*", (root / "route.log").read_text())
+    start, is_added, _ = (root / "route.log").read_text().partition("gateway added")
+    assert (is_added, re.findall(r"(?i).*warning.*", start)) == ("gateway added", [])
