@@ -1,12 +1,24 @@
 """A host with a daemon, a contract engine of each kind, and a gateway in between."""
 
+import asyncio
 import contextlib
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 
-from daemon.gateway import host
+from daemon.gateway import host, simulated
+
+
+def pytest_asyncio_loop_factories(item):
+    return {"loop": simulated.Loop if "virtual_time" in item.fixturenames else asyncio.new_event_loop}
+
+
+@pytest.fixture
+async def virtual_time(tmp_path):
+    """Tests ask for it with `@simulated`, so that it precedes their other fixtures."""
+    with simulated.simulation(tmp_path):
+        yield
 
 
 @pytest.fixture

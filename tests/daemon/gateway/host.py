@@ -31,6 +31,8 @@ from patchswarm.daemon.gateway.status import Status
 from patchswarm.protocol.ids import digest
 
 STREAM = "qwen"
+WATCH_S = 0.05
+"""On the real clock, a gateway watches its engine more often than it would."""
 
 
 @dataclass
@@ -293,7 +295,7 @@ class Gateway:
         """Wait until the status fulfils `condition`. The gateway has no event for it that a client could wait on."""
         async with asyncio.timeout(20):
             while not condition(self.status):  # noqa: ASYNC110 -- as its clients do
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(WATCH_S / 10)
         return self.status
 
     async def at(self, version: int) -> Status:
@@ -311,7 +313,7 @@ async def daemon(folder: Path, slots: Path | None = None):
 
 @contextlib.asynccontextmanager
 async def gateway(socket: Path, **settings: Any):
-    """A gateway on any port, watching its engine more often than it would."""
-    defaults = {"engine": "sglang", "listen": ("127.0.0.1", 0), "socket": socket, "stream": STREAM, "watch_s": 0.05}
+    """A gateway on any port."""
+    defaults = {"engine": "sglang", "listen": ("127.0.0.1", 0), "socket": socket, "stream": STREAM, "watch_s": WATCH_S}
     async with serve_gateway(GatewayConfig(**{**defaults, **settings})) as running, aiohttp.ClientSession() as session:
         yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status, running)

@@ -4,6 +4,7 @@ import asyncio
 
 import numpy as np
 import pytest
+from daemon.gateway.simulated import simulated
 from safetensors.numpy import save_file
 
 
@@ -55,7 +56,7 @@ async def test_an_adapter_that_an_earlier_gateway_loaded_is_replaced(open_gatewa
     assert engine.adapters == {"poet": str(node.slots / "poet" / "v11")}
 
 
-@pytest.mark.extended_after(1)
+@simulated
 async def test_a_failed_adapter_leaves_the_model_serving(gateway, node, engine):
     path = "/v1/load_lora_adapter" if engine.kind == "vllm" else "/load_lora_adapter"
     engine.faults[path] = ["refuse"] * 1000
@@ -201,6 +202,7 @@ async def test_a_drain_does_not_count_the_time_in_which_another_stream_loads(two
     assert (await two.request).status == 200
 
 
+@simulated
 async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open_gateway, node, vllm):
     await node.commit(1)
     await node.commit(11, stream="poet")

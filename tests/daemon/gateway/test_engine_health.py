@@ -7,13 +7,16 @@ import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.gateway.simulated import simulated, takes
 from daemon.single import until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.core.events import Diagnosed, Held
 from patchswarm.daemon.gateway.core.state import Pause
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
-from patchswarm.daemon.gateway.update.checks import engine_health, monitor
+from patchswarm.daemon.gateway.update.checks import engine_health
+
+pytestmark = simulated
 
 COMPLETE = "/v1/completions"
 
@@ -24,13 +27,15 @@ def ailing(base):
     class Ailing(base):
         def __init__(self):
             super().__init__()
-            self.ills = SimpleNamespace(health=200, health_s=0.0, requests=200, frozen=False)
+            self.ills = SimpleNamespace(health=200, health_s=0.0, requests=200)
+            self.responsive = asyncio.Event()
+            self.responsive.set()
             self.checks = 0
 
         def routes(self, app):
             @web.middleware
             async def ail(request, handler):
-                await until(lambda: not self.ills.frozen, 60)
+                await self.responsive.wait()
                 if request.path == "/health":
                     self.checks += 1
                     await asyncio.sleep(self.ills.health_s)
@@ -55,12 +60,6 @@ async def engine(request):
         yield running
 
 
-@pytest.fixture(autouse=True)
-def _frequent_probes(monkeypatch):
-    """A short stall limit would do that too, but a stall of the test's process would then be the fault that stays."""
-    monkeypatch.setattr(engine_health, "_PROBES", STALL_S / 0.05)
-
-
 @pytest.fixture
 async def gateway(open_gateway, node, engine):
     await node.commit(1)
@@ -80,9 +79,8 @@ async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gate
     request = await hold_request(gateway, engine)
     engine.ills.health = 503
     await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
-    gateway.updater.limits.stall_s = 0.5  # running requests end after a share of it
-    assert (await request).json()["error"]["type"] == "EngineUnavailable"
-    gateway.updater.limits.stall_s = STALL_S
+    with takes(STALL_S / 2 - 0.1, STALL_S / 2 + 1):
+        assert (await request).json()["error"]["type"] == "EngineUnavailable"
     assert (await gateway.ask("/health?held=ok")).status == 503
     engine.ills.health = 200
     await engine.allow(None)
@@ -93,7 +91,7 @@ async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gate
 async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(gateway, engine):
     engine.ills.health = 503
     if engine.kind == "sglang":
-        await asyncio.sleep(0.25)
+        await asyncio.sleep(STALL_S)
         assert not engine.checks
         request = await hold_request(gateway, engine)
     await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
@@ -118,15 +116,13 @@ async def test_an_engine_that_fails_every_request_is_out_from_the_first_and_stil
     assert (await gateway.generate(COMPLETE)).json()["weight_version"] == "2"
 
 
-async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_if_it_is_busy(
-    gateway, engine, monkeypatch
-):
+async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_if_it_is_busy(gateway, engine):
     answers = await asyncio.gather(*(gateway.generate(COMPLETE, prompt="poison") for _ in range(20)))
     assert {(each.status, each.json()["error"]["message"]) for each in answers} == {(500, "CUDA error")}
     assert engine.generated
-    monkeypatch.setattr(engine_health, "_PROMPT_S", 0.05)
     request = await hold_request(gateway, engine)
-    assert (await gateway.generate(COMPLETE, prompt="poison")).status == 500
+    with takes(5):  # the probe's token waits in the queue
+        assert (await gateway.generate(COMPLETE, prompt="poison")).status == 500
     assert gateway.status.ready
     await engine.allow(None)
     assert (await request).status == 200
@@ -134,11 +130,10 @@ async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_
 
 @pytest.mark.parametrize("why", ["a pause", "a load", "a long forward pass"])
 async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node, engine, why, monkeypatch):
-    monkeypatch.setattr(engine_health, "_PROMPT_S", 0.01)
     updater, verdicts = gateway.updater, []
     monkeypatch.setattr(engine_health, "Diagnosed", lambda fault, why: verdicts.append(why) or Diagnosed(fault, why))
     request = await hold_request(gateway, engine)
-    engine.ills.health, engine.ills.health_s = 503, 0.05
+    engine.ills.health, engine.ills.health_s = 503, 8.0
     updater.health.suspect()
     await until(lambda: engine.checks)
     if why == "a pause":
@@ -148,22 +143,18 @@ async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node,
         await node.commit(2)
         await until(lambda: updater.limits.loading_s)
     if why == "a long forward pass":
-        await until(lambda: engine.checks > 2)
+        await until(lambda: engine.checks > 2, STALL_S)
     else:
-        engine.ills.health_s, engine_health._PROMPT_S = 0.0, 5.0
+        engine.ills.health_s = 0.0
         assert await updater.health.diagnose() == ""
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(STALL_S)
     assert not any(verdicts)
     engine.go_on.set()
     request.cancel()
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("kind", ["vllm", "openai"])
-async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(
-    local, node, kind, monkeypatch
-):
-    monkeypatch.setattr(monitor, "_PINGS", STALL_S / 0.05)
+async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_and_returns(local, node, kind):
     await node.commit(1)
     async with (
         ailing(ContractVllm) as engine,
@@ -171,12 +162,10 @@ async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_a
     ):
         await until(lambda: not gateway.updater.context.gate.blocked)
         request = await hold_request(gateway, engine)
-        gateway.updater.limits.stall_s, checks = 0.5, engine.checks
-        await until(lambda: engine.checks > checks)  # no probe with the long limit is on its way any more
-        engine.ills.frozen = True
-        assert "(--stall-timeout)" in (await request).json()["error"]["message"]
-        engine.ills.frozen = False
+        engine.responsive.clear()
+        with takes(1.5 * STALL_S, 1.5 * STALL_S + 5):  # the next probe and the next look come on top
+            assert "(--stall-timeout)" in (await request).json()["error"]["message"]
+        engine.responsive.set()
         await engine.allow(None)
         await until(lambda: not gateway.updater.context.gate.blocked)
-        gateway.updater.limits.stall_s = STALL_S
         assert (await gateway.generate(COMPLETE)).status == 200

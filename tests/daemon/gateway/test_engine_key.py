@@ -1,6 +1,7 @@
 """The gateway reads the engine's keys from a file or the environment, and never shows them."""
 
 import pytest
+from daemon.gateway.simulated import simulated
 
 from patchswarm.daemon.config.schema import Gateway
 from patchswarm.daemon.errors import ConfigError
@@ -21,6 +22,7 @@ def test_keys_come_from_the_file_or_else_the_environment(tmp_path, monkeypatch):
     assert "secret-" not in repr(configured(section, "s"))
 
 
+@simulated
 async def test_a_wrong_key_names_the_option_and_a_second_key_is_tried(open_gateway, node, sglang):
     sglang.key = "another"
     await node.commit(1)

@@ -4,10 +4,14 @@ import asyncio
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.gateway.simulated import simulated, takes
+
+from patchswarm.daemon.gateway.drivers.limits import STALL_S
 
 LOAD = "/update_weights_from_disk"
 
 
+@simulated
 async def test_a_failed_load_is_tried_again(gateway, node, sglang):
     sglang.faults[LOAD] = ["refuse"]
     await node.commit(2)
@@ -16,6 +20,7 @@ async def test_a_failed_load_is_tried_again(gateway, node, sglang):
     assert status.ready
 
 
+@simulated
 async def test_a_load_that_fails_twice_is_done_in_full(gateway, node, sglang):
     sglang.faults[LOAD] = ["refuse", "garbage"]
     await node.commit(2)
@@ -24,6 +29,7 @@ async def test_a_load_that_fails_twice_is_done_in_full(gateway, node, sglang):
     assert (full["abort_all_requests"], full["load_format"]) == (True, "auto")
 
 
+@simulated
 @pytest.mark.parametrize("fault", ["refuse", "garbage", "other_version", "label_only", "no_label"])
 async def test_a_load_that_never_succeeds_leaves_the_node_not_ready_and_nobody_served(gateway, node, sglang, fault):
     sglang.faults[LOAD] = [fault] * 3
@@ -42,6 +48,7 @@ async def test_a_load_that_never_succeeds_leaves_the_node_not_ready_and_nobody_s
     assert not sglang.generated
 
 
+@simulated
 async def test_after_a_load_that_failed_for_good_the_next_one_may_succeed(gateway, node, sglang):
     sglang.faults[LOAD] = ["refuse"] * 3
     await node.commit(2)
@@ -65,6 +72,7 @@ async def test_a_full_load_ends_what_was_in_the_engine_with_an_error_not_with_ha
     await gateway.at(2)
 
 
+@simulated
 async def test_the_requests_in_an_engine_that_never_resumes_end_with_an_error(gateway, node, sglang):
     await sglang.allow(0)
     asked = asyncio.create_task(gateway.generate(rid="r"))
@@ -72,19 +80,21 @@ async def test_the_requests_in_an_engine_that_never_resumes_end_with_an_error(ga
     sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     await node.commit(2)
     await gateway.until(lambda s: not s.ready)
-    gateway.updater.limits.stall_s = 1.0
-    answer = await asked
+    with takes(STALL_S / 2 - 0.1, STALL_S / 2 + 1):
+        answer = await asked
     assert answer.status == 503
     assert "did not resume" in answer.json()["error"]["message"]
 
 
+@simulated
 async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(open_gateway, node, sglang):
     await node.commit(1)
-    gateway = await open_gateway(sglang, load_timeout_s=0.2)
+    gateway = await open_gateway(sglang, load_timeout_s=10)
     await gateway.at(1)
-    gateway.updater.limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
     sglang.faults[LOAD] = ["hang"]
     await node.commit(2)
+    await asyncio.sleep(2 * 10)
+    assert sglang.count(LOAD) == 2
     status = await gateway.at(2)
     assert status.moves[-1].loads == 2
 
@@ -169,22 +179,25 @@ async def test_an_engine_that_breaks_off_in_mid_stream_ends_it_with_an_error(gat
     assert events[-1]["error"]["type"] == "EngineUnavailable"
 
 
+@simulated
 @pytest.mark.parametrize("stream", [False, True])
 async def test_an_engine_that_hangs_in_an_answer_is_given_up_when_it_has_been_silent_for_too_long(
     open_gateway, node, sglang, stream
 ):
     await node.commit(1)
-    gateway = await open_gateway(sglang, read_timeout_s=0.2)
+    gateway = await open_gateway(sglang, read_timeout_s=60)
     await gateway.at(1)
     await sglang.allow(1)
-    answer = await gateway.generate(rid="r", stream=stream)
+    with takes(60):
+        answer = await gateway.generate(rid="r", stream=stream)
     error = answer.events()[-1] if stream else answer.json()
     assert (error["error"]["type"], error["error"]["retryable"]) == ("EngineTimeout", False)
     assert stream or (answer.status, answer.headers["X-Should-Retry"]) == (504, "false")
-    assert "no data for 0.2 s" in error["error"]["message"]
+    assert "no data for 60 s" in error["error"]["message"]
     await sglang.until(lambda: "r" in sglang.aborted)
 
 
+@simulated
 async def test_an_engine_that_does_not_pause_keeps_its_old_weights_and_serves_on(gateway, node, sglang):
     sglang.faults["/pause_generation"] = ["refuse"] * 1000
     await node.commit(2)
@@ -197,6 +210,7 @@ async def test_an_engine_that_does_not_pause_keeps_its_old_weights_and_serves_on
     await gateway.at(2)
 
 
+@simulated
 async def test_an_engine_that_resumes_late_serves_without_another_load(gateway, node, sglang):
     sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     await node.commit(2)
@@ -224,6 +238,7 @@ async def test_a_lease_lost_during_the_load_means_that_the_weights_are_unknown(g
     assert gateway.status.applied is None
 
 
+@simulated
 async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on(gateway, node):
     await node.commit(2, proven=False)
     await gateway.at(2)
@@ -233,6 +248,7 @@ async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on
     await gateway.at(2)
 
 
+@simulated
 async def test_a_proven_version_that_a_daemon_without_doubts_withdraws_is_not_served_on_either(gateway, node, sglang):
     await node.commit(2)
     await gateway.at(2)
@@ -289,6 +305,7 @@ async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_gateway
     assert (await request).status == 200
 
 
+@simulated
 async def test_a_new_gateway_does_not_believe_the_label_that_a_failed_reload_has_left(open_gateway, node, sglang):
     await node.commit(1)
     await node.commit(2)

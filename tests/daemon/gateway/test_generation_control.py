@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from daemon.gateway.simulated import simulated, takes
 
 from patchswarm.daemon.gateway.access import Access
 
@@ -89,6 +90,7 @@ async def test_an_abort_needs_the_gateways_token(trainers, sglang):
     assert not sglang.count("/abort_request")
 
 
+@simulated
 async def test_an_abort_also_ends_the_requests_that_wait_at_the_gateway(trainers, sglang):
     gateway = await trainers(sglang)
     await gateway.ask("/pause_generation", {})
@@ -113,6 +115,7 @@ async def test_a_pause_aborts_by_default(trainers, sglang):
     assert outcome(await request) == ([1, 1], "abort")
 
 
+@simulated
 @pytest.mark.parametrize(("mode", "flushed"), [("retract", True), ("in_place", False)])
 async def test_a_frozen_request_goes_on_after_the_resume_with_the_new_weights(trainers, node, sglang, mode, flushed):
     gateway = await trainers(sglang)
@@ -127,6 +130,7 @@ async def test_a_frozen_request_goes_on_after_the_resume_with_the_new_weights(tr
     assert outcome(await request) == ([1, 1, 2, 2], "length")
 
 
+@simulated
 async def test_an_update_does_not_wait_for_ever_for_a_frozen_request_that_excludes_it(trainers, node, sglang):
     gateway = await trainers(sglang)
     request = await running(gateway, sglang, weight_version={"max_version": 1})
@@ -137,12 +141,13 @@ async def test_an_update_does_not_wait_for_ever_for_a_frozen_request_that_exclud
     assert outcome(await request) == ([1] * 4, "length")
 
 
+@simulated
 async def test_vllms_modes(trainers, vllm):
     gateway = await trainers(vllm)
     request = await running(gateway, vllm)
     await gateway.ask("/pause?mode=keep&clear_cache=false", {})
     assert ("/pause", {"mode": "keep", "clear_cache": "false"}) in vllm.calls
-    assert not (await asyncio.wait([request], timeout=0.15))[0]  # the gateway has looked at the paused engine
+    assert not (await asyncio.wait([request], timeout=3))[0]  # the gateway has looked at the paused engine
     assert vllm.paused
     assert gateway.status.ready
     drained = asyncio.create_task(gateway.ask("/pause?mode=wait", {}))
@@ -156,17 +161,19 @@ async def test_vllms_modes(trainers, vllm):
     assert (await request).json()["choices"][0]["finish_reason"] == "abort"
 
 
+@simulated
 async def test_a_pause_expires_but_not_while_the_trainer_waits_for_an_update(trainers, node, sglang):
-    gateway = await trainers(sglang, pause_timeout_s=1)
+    gateway = await trainers(sglang, pause_timeout_s=30)
     frozen = await running(gateway, sglang)
     update = await waiting(gateway, "/pull_weights", target_version=1)
     await gateway.ask("/pause_generation", {"mode": "retract"})
     held = asyncio.create_task(gateway.generate(weight_version={"min_version": 1, "wait_s": 0}))
     await sglang.allow(None)
-    assert not (await asyncio.wait([frozen, held], timeout=1.2))[0]
+    assert not (await asyncio.wait([frozen, held], timeout=45))[0]
     await node.commit(2, label="weight_v000001")
     assert (await update).status == 200
-    assert outcome(await held) == ([2] * 4, "length")
+    with takes(30):
+        assert outcome(await held) == ([2] * 4, "length")
     assert outcome(await frozen) == ([1, 1, 2, 2], "length")
 
 

@@ -1,10 +1,10 @@
 """An engine over two hosts: both hold the version at one path before it is paused, or nothing moves."""
 
 import asyncio
-import contextlib
 import re
 
 import pytest
+from daemon.gateway.simulated import simulated, takes
 
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError
@@ -169,34 +169,31 @@ async def test_a_malformed_hold_is_refused(member, body):
     assert answer.status == 400
 
 
+@simulated
 async def test_a_hold_that_is_not_renewed_ends_by_itself(member, second):
     await second[0].commit(1)
     manifest = second[0].books["qwen"].held[1, 1].manifest
-    ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": manifest, "ttl_s": 0.05}
+    ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": manifest, "ttl_s": 10}
     headers = {"Authorization": f"Bearer {TOKEN}"}
     held = (await member.ask("/patchswarm/holds", ask, headers=headers)).json()
     assert held["path"].endswith("v1")
-    await second[0].until(lambda: second[0].log[-1] == "released qwen 1")
+    with takes(10):
+        await second[0].until(lambda: second[0].log[-1] == "released qwen 1")
     for method in ("PUT", "DELETE"):
         path = f"/patchswarm/holds/{held['hold']}"
         assert (await member.ask(path, {}, method=method, headers=headers)).status == 404
 
 
+@simulated
 async def test_a_renewed_hold_lasts(member, second):
     await second[0].commit(1)
     manifest = second[0].books["qwen"].held[1, 1].manifest
-    ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": manifest, "ttl_s": 0.2}
+    ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": manifest, "ttl_s": 10}
     headers = {"Authorization": f"Bearer {TOKEN}"}
-    for _ in range(3):  # a stall of this process lets a hold end before its renewal arrives
-        path = "/patchswarm/holds/" + (await member.ask("/patchswarm/holds", ask, headers=headers)).json()["hold"]
-        renewal = await member.ask(path, {"ttl_s": 60}, method="PUT", headers=headers)
-        if renewal.status != 404:
-            break
-        await second[0].until(lambda: second[0].log[-1] == "released qwen 1")
-    assert renewal.status == 200
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0.5):
-            await second[0].until(lambda: second[0].log[-1] == "released qwen 1")
+    path = "/patchswarm/holds/" + (await member.ask("/patchswarm/holds", ask, headers=headers)).json()["hold"]
+    await asyncio.sleep(9)
+    assert (await member.ask(path, {"ttl_s": 60}, method="PUT", headers=headers)).status == 200
+    await asyncio.sleep(59)
     assert member.status.holds == 1
     assert (await member.ask(path, method="DELETE", headers=headers)).status == 200
     assert second[0].log[-1] == "released qwen 1"
@@ -237,6 +234,7 @@ async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_ha
     assert hashed == [(True, 1)] * 2
 
 
+@simulated
 async def test_files_are_believed_over_the_sums_unhashed_only_if_a_host_may_not_hash_them(leader, node, second):
     async def refuse(_stream, *, repair):
         raise failure("no")

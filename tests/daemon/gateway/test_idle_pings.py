@@ -3,42 +3,41 @@
 import asyncio
 
 import pytest
+from daemon.gateway.simulated import simulated
 from daemon.single import until
 
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.core.events import Described
 from patchswarm.daemon.gateway.drivers.base import Condition
+from patchswarm.daemon.gateway.drivers.limits import STALL_S
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
-from patchswarm.daemon.gateway.update.checks import monitor
+
+pytestmark = simulated
+
+PING_S = STALL_S / 10
 
 
 @pytest.fixture
-async def gateway(open_gateway, node, vllm, monkeypatch):
-    monkeypatch.setattr(monitor, "_PINGS", 10**6)  # as often as the polls
+async def gateway(open_gateway, node, vllm):
     await node.commit(1)
-    running = await open_gateway(vllm, stall_timeout_s=600)
+    running = await open_gateway(vllm)
     await running.at(1)
-    await polls(vllm)
+    await asyncio.sleep(5 * PING_S)
     vllm.calls.clear()
     return running
 
 
-async def polls(vllm, count=5):
-    vllm.faults["/weight_info"] = [""] * count
-    await until(lambda: not vllm.faults["/weight_info"])
-
-
 async def test_workers_are_pinged_during_a_request_and_not_before_or_after(gateway, vllm):
-    await polls(vllm)
+    await asyncio.sleep(5 * PING_S)
     assert vllm.count("/collective_rpc") == 0
     await vllm.allow(0)
     request = asyncio.create_task(gateway.generate("/v1/completions"))
     await until(lambda: vllm.count("/collective_rpc") >= 3)
     await vllm.allow(None)
     assert (await request).status == 200
-    await polls(vllm)
+    await asyncio.sleep(5 * PING_S)
     vllm.calls.clear()
-    await polls(vllm)
+    await asyncio.sleep(5 * PING_S)
     assert vllm.count("/collective_rpc") == 0
 
 
@@ -47,13 +46,13 @@ async def test_a_request_between_two_pings_counts_as_traffic(gateway, vllm):
     await until(lambda: ("/collective_rpc", {"method": "__dir__"}) in vllm.calls)
 
 
-async def test_a_worker_that_freezes_without_traffic_is_still_found(gateway, vllm, monkeypatch):
+async def test_a_worker_that_freezes_without_traffic_is_still_found(gateway, vllm):
     vllm.workers_free.clear()
-    monkeypatch.setattr(monitor, "_REST", monitor._REST * 0.1 / gateway.updater.limits.stall_s)
-    await until(lambda: vllm.waiting)
-    await polls(vllm, 2)  # the ping is now the oldest call, so a stall of this process cannot put the blame on a poll
-    gateway.updater.limits.stall_s = 0.2
-    await gateway.until(lambda status: "a worker did not answer" in str(status.faults))
+    await until(lambda: vllm.waiting, 2 * 2 * STALL_S)  # two limits for each of its two workers
+    await asyncio.sleep(STALL_S - 0.1)
+    assert not gateway.status.faults
+    await asyncio.sleep(1.2)
+    assert "a worker did not answer" in str(gateway.status.faults)
 
 
 async def test_the_workers_of_all_replicas_count_as_spinning(vllm):

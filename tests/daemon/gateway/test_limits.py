@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from daemon.gateway.simulated import simulated, takes
 from daemon.single import until
 
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
@@ -10,7 +11,6 @@ from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, EngineHungError
 from patchswarm.daemon.gateway.drivers.limits import STALL_S, EngineLimits, Work, work_of
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
-from patchswarm.daemon.gateway.update.checks import engine_health, monitor
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 LOADS = {"sglang": "/update_weights_from_disk", "vllm": "/collective_rpc"}
@@ -38,11 +38,9 @@ def end_slow_load(engine):
     engine.workers_free.set()
 
 
-@pytest.mark.extended_after(2)
+@simulated
 @pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
-async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing, monkeypatch):
-    monkeypatch.setattr(monitor, "_PINGS", STALL_S / 0.1)  # the limit is short only while the workers are frozen
-    monkeypatch.setattr(engine_health, "_PROBES", STALL_S / 0.1)
+async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing):
     await node.commit(1)
     gateway = await open_gateway(engine)
     await gateway.at(1)
@@ -55,25 +53,24 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
         await node.commit(2)
         await gateway.until(lambda status: status.state == "pausing")
     engine.workers_free.clear()
-    gateway.updater.limits.stall_s = 1.0
-    answer = await running
+    with takes(1.5 * STALL_S, 1.5 * STALL_S + 5):  # the next ping and the next look come on top
+        answer = await running
     assert (answer.status, answer.json()["error"]["type"]) == (503, "EngineUnavailable")
     health = await gateway.ask("/health?held=ok")
     assert health.status == 503
-    assert "did not answer within 1 s (--stall-timeout)" in health.json()["reasons"][0]
-    await asyncio.sleep(0.3)  # a reload that began now would pass for a slow one, and hide the stall
+    assert "did not answer within 25 s (--stall-timeout)" in health.json()["reasons"][0]
+    await asyncio.sleep(STALL_S)  # a reload that began now would pass for a slow one, and hide the stall
     assert (gateway.updater.limits.loading_s, (await gateway.ask("/health?held=ok")).status) == (0, 503)
     engine.workers_free.set()
     await engine.allow(None)
     await until(lambda: not gateway.updater.limits.overdue)
-    gateway.updater.limits.stall_s = STALL_S
     version = 2 if doing == "draining" else 1
     await gateway.at(version)
     await gateway.until(lambda status: status.ready)
     assert (await gateway.generate(COMPLETE)).json()["weight_version_end"] == version == loads(engine)
 
 
-@pytest.mark.extended_after(1)
+@simulated
 async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gateway, node, engine):
     await node.commit(1)
     gateway = await open_gateway(engine, stall_timeout_s=1.0)
@@ -83,64 +80,67 @@ async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gatewa
         await gateway.until(lambda status: "no answer" in str(status.faults))
 
 
+@simulated
 async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_the_limit(open_gateway, node, engine):
     await node.commit(1)
-    gateway = await open_gateway(engine, load_timeout_s=0.1)
+    gateway = await open_gateway(engine, load_timeout_s=10)
     await gateway.at(1)
     limits = gateway.updater.limits
-    limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
-    limit_s = limits.load_s
     await begin_slow_load(node, engine)
-    held = await gateway.generate(COMPLETE)
+    with takes(10, 11):
+        held = await gateway.generate(COMPLETE)
     assert held.status == 503
     assert "--load-timeout" in held.json()["error"]["message"]
     assert (await gateway.ask("/health?held=ok")).status == 503
-    await until(lambda: limits.loading_s > 5 * limit_s)
+    await asyncio.sleep(50 - limits.loading_s)
     assert (node.open_leases, engine.waiting.count("/update_weights_from_disk")) == (1, 0)
     end_slow_load(engine)
     assert (await gateway.at(2)).moves[-1].loads == 1
     await gateway.until(lambda status: status.ready)
     assert loads(engine) == 2
-    assert limits.load_s > 15 * limit_s
+    assert limits.load_s == pytest.approx(3 * 50)
 
 
+@simulated
 async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_gateway, node, engine):
     await node.commit(1)
-    gateway = await open_gateway(engine, load_timeout_s=0.1)
+    gateway = await open_gateway(engine, load_timeout_s=10)
     await gateway.at(1)
     limits = gateway.updater.limits
     limits.measured(1800)
     assert limits.load_s == 5400
     await begin_slow_load(node, engine)
-    limits.stall_s = 0.1
     held = asyncio.create_task(gateway.generate(COMPLETE))
-    await until(lambda: limits.loading_s > 0.5)
+    await asyncio.sleep(2 * STALL_S)
     assert (await gateway.ask("/health?held=ok")).status == 200
     assert "new requests are held" in (await gateway.ask("/health")).json()["reasons"][0]
-    limits.stall_s = 25.0
     end_slow_load(engine)
     assert (await held).json()["weight_version_start"] == 2
 
 
+@simulated
 async def test_a_router_gets_its_request_back_from_a_long_load(open_gateway, node, engine):
     await node.commit(1)
     gateway = await open_gateway(engine, load_timeout_s=60)
     await gateway.at(1)
     await begin_slow_load(node, engine)
-    answer = await gateway.ask(COMPLETE, {}, headers={ATTEMPTS_HEADER: "301"})
+    with takes(60 / 3):
+        answer = await gateway.ask(COMPLETE, {}, headers={ATTEMPTS_HEADER: "4"})
     assert (answer.status, answer.json()["error"]["type"]) == (503, "UpdatePending")
     end_slow_load(engine)
 
 
+@simulated
 async def test_calls_that_wait_behind_a_load_get_their_whole_limit_after_it():
     limits = EngineLimits()
-    limits.stall_s = 0.5
     async with limits.waiting("poll", Work.STEP):
         async with limits.waiting("reload", Work.LOAD):
-            await asyncio.sleep(0.6)
+            await asyncio.sleep(2 * STALL_S)
             assert limits.overdue == ""
+        await asyncio.sleep(STALL_S - 0.1)
         assert limits.overdue == ""
-        await until(lambda: limits.overdue.startswith("poll did not answer"))
+        await asyncio.sleep(0.2)
+        assert limits.overdue.startswith("poll did not answer")
 
 
 @pytest.mark.parametrize(
@@ -161,10 +161,11 @@ def test_only_commands_that_may_read_the_whole_model_get_the_load_limit(command,
     assert work_of(command, sliced=sliced) is work
 
 
+@simulated
 async def test_a_driver_without_a_gateway_gives_up_after_its_limit(vllm):
     vllm.faults["/weight_info"] = ["hang"]
-    async with VllmEngine(vllm.url, load_timeout_s=0.1) as driver:
-        with pytest.raises(EngineHungError, match="GET /weight_info did not answer"):
+    async with VllmEngine(vllm.url, load_timeout_s=60) as driver:
+        with takes(60), pytest.raises(EngineHungError, match="GET /weight_info did not answer"):
             await driver.running()
 
 

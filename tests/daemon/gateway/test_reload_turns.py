@@ -1,4 +1,4 @@
-"""Long reloads take turns, on real daemons and gateways."""
+"""Long reloads take turns, on real daemons and gateways, and in simulated time where one host suffices."""
 
 import asyncio
 import contextlib
@@ -7,13 +7,14 @@ from types import SimpleNamespace
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.gateway.simulated import simulated, takes
 from daemon.serve.test_turns import eventually, generated
 from daemon.single import member_of, until
 from local_fleet import COMMAND, free_port
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.fleet import Registration, Turn
+from patchswarm.daemon.client.fleet import FleetTurns, Registration, Turn
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.update import turns
 from patchswarm.daemon.gateway.version_policy import Staleness
@@ -21,6 +22,7 @@ from patchswarm.daemon.route.haproxy import find_haproxy
 from patchswarm.protocol.wire.manifest import Phase, Reload
 
 WAITS = "version {} needs a long reload, and waits for its turn"
+BUSY = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.ASIDE)
 
 
 async def publish(client, root, number):
@@ -43,11 +45,10 @@ async def slow_host(socket, **settings):
 
 async def occupy(client, seen_by):
     """Let an engine beside `client` keep the only place."""
-    turn = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.ASIDE)
-    await client.register_gateway("busy", Registration(turn=turn, ttl_s=600))
+    await client.register_gateway("busy", Registration(turn=BUSY, ttl_s=600))
 
     async def is_seen():
-        return any(turn in each for each in (await seen_by.updater.context.model.turns()).nodes.values())
+        return any(BUSY in each for each in (await seen_by.updater.context.model.turns()).nodes.values())
 
     await eventually(is_seen)
 
@@ -94,32 +95,64 @@ async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, h
         assert (await fleet.client.wait_fleet("qwen", 2)).reached == 2
 
 
-@pytest.mark.extended_after(2)
-@pytest.mark.parametrize("cause", ["barrier", "request", "pause", "update call", "lag", "lost weights"])
-async def test_the_wait_holds_no_slot_and_ends_when_it_helps_nobody(fleet, root, cause):
-    async with slow_host(fleet.socket, wait_on_update_calls=True, staleness=Staleness(versions=2)) as gateway:
+async def test_the_wait_holds_no_slot_and_ends_for_a_barrier(fleet, root):
+    async with slow_host(fleet.socket) as gateway:
         await occupy(fleet.client, gateway)
         for number in 2, 3:
             await publish(fleet.client, root, number)
             await gateway.until(lambda status, number=number: status.note == WAITS.format(number))
         assert (await generated(gateway.session, gateway.url, min_version=9, wait_s=0.2))[0] == 409
         assert await generated(gateway.session, gateway.url) == (1, 1)
-        match cause:
-            case "barrier":
-                await fleet.client.wait_fleet("qwen", 3)
-            case "request":
-                assert (await generated(gateway.session, gateway.url, min_version=2, wait_s=1.5))[0] == 409
-                both = (generated(gateway.session, gateway.url, min_version=2) for _ in range(2))
-                assert await asyncio.gather(*both) == [(3, 3)] * 2
-            case "pause":
-                assert (await gateway.ask("/pause", {})).status == 200
-            case "update call":
-                assert (await gateway.ask("/update_weights", {"weight_dir": "step_3"})).status == 200
-            case "lag":
-                await publish(fleet.client, root, 4)
-            case "lost weights":
-                gateway.engine.label = "default"
+        await fleet.client.wait_fleet("qwen", 3)
         status = await gateway.until(lambda status: len(status.moves) > 1)
+        assert (status.moves[1].version, status.note, status.turn.reload) == (3, "", Reload.SERVING)
+
+
+@pytest.fixture
+async def crowded(local, node):
+    """The socket of a daemon that has version 1, and reports that another engine keeps the only place."""
+
+    def listed(_stream):
+        own = [each.turn for each in node.registered.values() if each.turn]
+        return FleetTurns(nodes={"aa" * 32: [BUSY], node.controllers.node: own}, lag_s=0)
+
+    node.hosts.turns = listed
+    await node.commit(1)
+    return local[1]
+
+
+async def served(gateway, **constraint):
+    """Return an answer's label and the weights that really made it, or else its status."""
+    answer = await gateway.generate("/v1/completions", max_tokens=1, weight_version=constraint)
+    if answer.status != 200:
+        return answer.status
+    return int(answer.json()["weight_version"]), int(answer.json()["choices"][0]["text"])
+
+
+@simulated
+@pytest.mark.parametrize("cause", ["request", "pause", "update call", "lag", "lost weights"])
+async def test_the_wait_holds_no_lease_and_ends_when_it_helps_nobody(crowded, node, cause):
+    async with slow_host(crowded, wait_on_update_calls=True, staleness=Staleness(versions=2)) as gateway:
+        for number in 2, 3:
+            await node.commit(number, label=f"step_{number}")
+            await gateway.until(lambda status, number=number: status.note == WAITS.format(number))
+        assert await served(gateway, min_version=9) == 409
+        assert await served(gateway) == (1, 1)
+        assert node.open_leases == 0
+        with takes(0, 10):
+            match cause:
+                case "request":
+                    assert await served(gateway, min_version=2, wait_s=1.5) == 409
+                    assert await asyncio.gather(*(served(gateway, min_version=2) for _ in range(2))) == [(3, 3)] * 2
+                case "pause":
+                    assert (await gateway.ask("/pause", {})).status == 200
+                case "update call":
+                    assert (await gateway.ask("/update_weights", {"weight_dir": "step_3"})).status == 200
+                case "lag":
+                    await node.commit(4)
+                case "lost weights":
+                    gateway.engine.label = "default"
+            status = await gateway.until(lambda status: len(status.moves) > 1)
         assert (status.moves[1].version >= 3, status.note, status.turn.reload) == (True, "", Reload.SERVING)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import re
 
 import pytest
+from daemon.gateway.simulated import simulated, takes
 
 from patchswarm.daemon.gateway.version_policy import Staleness
 
@@ -102,6 +103,7 @@ async def test_a_new_version_is_loaded_from_the_leased_directory_and_read_back(g
     assert node.open_leases == 0
 
 
+@simulated
 async def test_a_request_for_a_version_on_its_way_waits_for_it(gateway, node):
     await node.announce(2)
     asked = asyncio.create_task(gateway.generate(weight_version={"min_version": 2}))
@@ -113,9 +115,11 @@ async def test_a_request_for_a_version_on_its_way_waits_for_it(gateway, node):
     assert set(answer["output_ids"]) == {2}
 
 
+@simulated
 async def test_a_request_that_loses_its_patience_is_told_what_is_on_its_way(gateway, node):
     await node.announce(3)
-    answer = await gateway.generate(weight_version={"min_version": 3, "wait_s": 0.05})
+    with takes(10):
+        answer = await gateway.generate(weight_version={"min_version": 3, "wait_s": 10})
     assert answer.status == 409
     assert answer.headers["Retry-After"] == "1"
     problem = answer.json()
@@ -124,8 +128,10 @@ async def test_a_request_that_loses_its_patience_is_told_what_is_on_its_way(gate
     assert re.search(r"version 3 .*fetched", problem["message"])
 
 
+@simulated
 async def test_a_version_that_was_never_announced_is_not_waited_for_long(gateway):
-    asked = await asyncio.wait_for(gateway.generate(weight_version={"min_version": 999}), 10)
+    with takes(2):
+        asked = await gateway.generate(weight_version={"min_version": 999})
     assert asked.status == 409
     assert "nothing newer" in asked.json()["message"]
 
@@ -139,6 +145,7 @@ async def test_a_version_that_has_passed_is_refused_at_once_and_for_good(gateway
     assert "superseded" in answer.json()["message"]
 
 
+@simulated
 async def test_a_request_for_a_version_that_the_newest_would_pass_by_gets_it_first(gateway, node):
     await node.announce(4)
     asked = asyncio.create_task(gateway.generate(weight_version={"any_of": [2, 3]}))
@@ -168,6 +175,7 @@ async def test_a_constraint_that_cannot_be_is_refused_and_reaches_no_engine(gate
     assert not sglang.generated
 
 
+@simulated
 async def test_headers_say_what_a_body_cannot(gateway):
     answer = await gateway.ask("/generate", {"text": "hi"}, headers={"X-Weight-Version-Min": "7"})
     assert answer.status == 409
@@ -263,17 +271,19 @@ async def test_quiesced_every_answer_is_of_one_version(open_gateway, node, sglan
     assert (await late).json()["output_ids"] == [2, 2, 2, 2]
 
 
+@simulated
 async def test_who_holds_a_version_back_for_too_long_is_cut(open_gateway, node, sglang):
     await node.commit(1)
-    gateway = await open_gateway(sglang, drain_s=0.05)
+    gateway = await open_gateway(sglang)
     await gateway.at(1)
     await sglang.allow(0)
     whole = asyncio.create_task(gateway.generate(rid="whole", weight_version={"exact_version": 1}))
     streamed = asyncio.create_task(gateway.generate(rid="streamed", stream=True, weight_version={"exact_version": 1}))
     await sglang.until(lambda: len(sglang.running) == 2)
     await node.commit(2)
+    with takes(120):
+        answer = await whole
     await gateway.at(2)
-    answer = await whole
     assert answer.status == 503
     assert answer.json()["error"]["type"] == "WeightVersionMoved"
     assert (await streamed).events()[-1]["error"]["type"] == "WeightVersionMoved"
@@ -308,6 +318,7 @@ async def test_a_new_epoch_counts_anew_and_is_newer_all_the_same(gateway, node):
     assert status.applied.epoch == 2
 
 
+@simulated
 async def test_server_info_and_health_tell_how_far_behind_the_node_is(open_gateway, node, sglang):
     await node.commit(1)
     gateway = await open_gateway(sglang, staleness=Staleness(versions=2, seconds=60))

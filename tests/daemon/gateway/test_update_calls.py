@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import pytest
+from daemon.gateway.simulated import simulated
 
 from patchswarm.daemon.gateway.admission import AdmissionGate
 from patchswarm.daemon.gateway.core.events import Confirmed, Followed, Stopped
@@ -11,6 +12,7 @@ from patchswarm.daemon.gateway.proxy.trainer_numbers import TrainerNumbers
 from patchswarm.daemon.gateway.version_policy import Applied
 
 
+@simulated
 async def test_slimes_sequence_returns_once_its_version_is_served(open_gateway, node, sglang):
     await node.commit(7, label="weight_v000000")
     gateway = await open_gateway(sglang, wait_on_update_calls=True)
@@ -20,7 +22,7 @@ async def test_slimes_sequence_returns_once_its_version_is_served(open_gateway, 
     body = {"model_path": "/local", "weight_version": "1"}
     update = asyncio.create_task(gateway.ask("/update_weights_from_disk", body))
     held = asyncio.create_task(gateway.generate())
-    assert not (await asyncio.wait([update, held], timeout=0.1))[0]
+    assert not (await asyncio.wait([update, held], timeout=10))[0]
     await node.commit(8, label="weight_v000001")
     assert (await update).json()["success"]
     assert sglang.weights == 8
@@ -30,6 +32,7 @@ async def test_slimes_sequence_returns_once_its_version_is_served(open_gateway, 
     assert (await gateway.ask("/update_weights_from_tensor", {})).status == 403
 
 
+@simulated
 async def test_prime_rl_may_skip_steps_but_never_gets_an_earlier_runs_weights(open_gateway, node, vllm):
     gateway = await open_gateway(vllm, wait_on_update_calls=True)
 
@@ -44,7 +47,7 @@ async def test_prime_rl_may_skip_steps_but_never_gets_an_earlier_runs_weights(op
     await node.commit(3, label="step_3")
     assert await update(2) == await update(2) == 3
     restarted = asyncio.create_task(update(1))
-    assert not (await asyncio.wait([restarted], timeout=0.2))[0]
+    assert not (await asyncio.wait([restarted], timeout=10))[0]
     await node.commit(4, label="step_1")
     assert await restarted == 4
 
@@ -73,11 +76,11 @@ async def test_a_call_that_cannot_be_met_says_why(open_gateway, vllm, body, stat
     assert text in answer.json()["error"]["message"]
 
 
+@simulated
 async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gateway, node, vllm):
     await node.commit(1)
-    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=0.05)
+    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=5)
     await gateway.at(1)
-    gateway.updater.limits.longest_s = 0.0  # a stall of this process in the first load would have raised the limit
 
     async def message():
         return (await gateway.ask("/update_weights", {"weight_dir": "step_2"})).json()["error"]["message"]

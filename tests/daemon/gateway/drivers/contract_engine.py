@@ -77,13 +77,17 @@ class ContractEngine:
         self._boot()
         app = web.Application(client_max_size=2**30, middlewares=[self._authorize])
         self.routes(app)
-        self._runner = web.AppRunner(
+        self._runner = await self._listen(app)
+
+    async def _listen(self, app: web.Application) -> web.AppRunner:
+        runner = web.AppRunner(
             app, handler_cancellation=self.ends_with_connection, shutdown_timeout=0.01, access_log=None
         )
-        await self._runner.setup()
-        site = web.TCPSite(self._runner, "127.0.0.1", self.port)
+        await runner.setup()
+        site = web.TCPSite(runner, "127.0.0.1", self.port)
         await site.start()
         self.port = site._server.sockets[0].getsockname()[1]
+        return runner
 
     async def stop(self) -> None:
         runner, self._runner = self._runner, None
