@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import platform
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import starmap
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from ...protocol.codec.kernels.targets import TARGETS
 from ..errors import DaemonError
 from . import console, options
+
+if TYPE_CHECKING:
+    from ..runtime.compiler import Batch
 
 _NATIVE: Final = "native"
 
@@ -36,19 +38,34 @@ def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
     possible = list(TARGETS) if platform.machine() == "x86_64" else ["generic"]
     if impossible := set(targets) - {*possible, _NATIVE}:
         raise click.BadParameter(f"{min(impossible)} is not a target for {platform.machine()}", param_hint="--target")
-    from ..runtime.compiler import Budget
+    from ..runtime.compiler import Batch, Budget
+    from ..telemetry.phases import REMIND_S
 
-    names, processes = dict.fromkeys(targets or possible), Budget.of_this_process().processes
+    batches, processes = {name: Batch() for name in targets or possible}, Budget.of_this_process().processes
+    share = max(1, processes // len(batches))
     with ThreadPoolExecutor(processes) as pool:
-        results = pool.map(partial(compile_for, processes=max(1, processes // len(names))), names)
-        for name, result in zip(names, results, strict=True):
-            if as_json:
-                console.print_json({"target": name, "result": result})
-            else:
-                click.echo(f"{name}: {result}")
+        try:
+            results = {name: pool.submit(compile_for, name, share, batch) for name, batch in batches.items()}
+            for name, result in results.items():
+                while wait([result], REMIND_S).not_done:
+                    click.echo(f"compiling kernels: {_progress(batches)}", err=True)
+                if as_json:
+                    console.print_json({"target": name, "result": result.result()})
+                else:
+                    click.echo(f"{name}: {result.result()}")
+        finally:  # the pool waits for its threads, even after a signal
+            for batch in batches.values():
+                batch.cancel()
 
 
-def compile_for(name: str | None = None, processes: int = 0) -> str:
+def _progress(batches: dict[str, Batch]) -> str:
+    return ", ".join(
+        f"{name} {len(batch.done)} of {batch.total}" if batch.total else f"{name} waiting"
+        for name, batch in batches.items()
+    )
+
+
+def compile_for(name: str | None = None, processes: int = 0, batch: Batch | None = None) -> str:
     """Store the kernels of the daemon and the engine plugins, and return a summary. Raises DaemonError.
 
     Without a target's `name`, only those are compiled that this host cannot load. 0 `processes` means all cores.
@@ -66,9 +83,8 @@ def compile_for(name: str | None = None, processes: int = 0) -> str:
             cpu, features, _ = TARGETS[name]
         environment = {"NUMBA_CPU_NAME": cpu, "NUMBA_CPU_FEATURES": features}
     try:
-        return store_all(
-            [*all_variants(), *starmap(Variant, signatures())], processes=processes, environment=environment
-        )
+        variants = [*all_variants(), *starmap(Variant, signatures())]
+        return store_all(variants, processes=processes, environment=environment, batch=batch)
     except CompilerError as error:
         raise DaemonError(
             f"cannot compile the kernels for {name or 'this host'}: {error}",

@@ -17,7 +17,8 @@ import pickle
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
@@ -165,16 +166,52 @@ class Compiler:
         self._child.wait()
 
 
-def store_all(variants: Sequence[Variant], *, processes: int = 0, environment: Mapping[str, str] | None = None) -> str:
+class Batch:
+    """The children and the progress of one `store_all`, which other threads may watch and cancel."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.done: list[Variant] = []
+        self._lock = threading.Lock()
+        self._compilers: list[Compiler] = []
+        self._is_cancelled = False
+
+    @contextlib.contextmanager
+    def compiler(self, environment: Mapping[str, str] | None) -> Iterator[Compiler]:
+        """Run a child for the block. Raises CompilerError."""
+        with self._lock:
+            if self._is_cancelled:
+                raise CompilerError("cancelled")
+            self._compilers.append(compiler := Compiler(environment=environment))
+        with contextlib.closing(compiler):
+            yield compiler
+
+    def cancel(self) -> None:
+        """Kill the children and start no more, so that `store_all` raises CompilerError unless it has finished."""
+        with self._lock:
+            self._is_cancelled = True
+            for compiler in self._compilers:
+                compiler.signal(signal.SIGKILL)
+
+
+def store_all(
+    variants: Sequence[Variant],
+    *,
+    processes: int = 0,
+    environment: Mapping[str, str] | None = None,
+    batch: Batch | None = None,
+) -> str:
     """Compile variants into the cache on disk, by default on all cores, and return a summary.
 
     `environment` may name another target for the children. Raises CompilerError.
     """
     waiting = [each for each in reversed(variants) if environment or not each.is_compiled()]
     folders: list[str] = []
+    batch = batch or Batch()
+    batch.total = len(waiting)
 
     def work() -> None:
-        with contextlib.closing(Compiler(environment=environment)) as compiler:
+        with batch.compiler(environment) as compiler:
             try:
                 while variant := _pop(waiting):
                     answer = compiler.compile(variant)
@@ -182,6 +219,7 @@ def store_all(variants: Sequence[Variant], *, processes: int = 0, environment: M
                         raise CompilerError("the kernel cache is read-only or full")
                     if answer.folder:
                         folders.append(answer.folder)
+                    batch.done.append(variant)
             finally:
                 waiting.clear()  # after a failure the others stop too
 
@@ -191,7 +229,7 @@ def store_all(variants: Sequence[Variant], *, processes: int = 0, environment: M
             for worker in [pool.submit(work) for _ in range(count)]:
                 worker.result()
         finally:
-            waiting.clear()
+            batch.cancel()
     return f"compiled into {os.path.commonpath(folders)}" if folders else "already compiled"
 
 
