@@ -104,7 +104,7 @@ class Client:
         """Wait until the node has committed version `at_least` or a later one.
 
         Returns the current version, or None after `timeout_s` seconds; None waits forever. With `epoch`, the pair
-        (epoch, version) is compared.
+        (epoch, version) is compared. Raises UnknownVersionError on a node with a publish token that keeps no replica.
         """
         return self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 

@@ -147,7 +147,7 @@ class BarrierTimeoutError(LocalError):
     slug = "barrier-timeout"
     title = "Too few hosts have the version"
     status = 409
-    remedy = "see 'patchswarm fleet', wait longer, or ask for fewer hosts"
+    remedy = "see 'patchswarm fleet', wait longer (timeout_s in Python), or ask for fewer hosts"
     exit = Exit.TIMEOUT
 
 

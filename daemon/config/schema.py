@@ -525,6 +525,11 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mirror: Mirror = Mirror()
     log: Log = Log()
 
+    def keeps_replica(self, stream: str) -> bool:
+        """Return whether this node keeps whole versions of a stream even as one of its trainer nodes."""
+        has_gateway = bool(self.gateway.listen) and self.gateway.stream == stream
+        return has_gateway or self.stream.get(stream, Stream()).keep_replica
+
     @classmethod
     def load(cls, home: Home) -> Config:
         """The configuration of `home`. Raises ConfigError naming file and key."""

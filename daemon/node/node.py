@@ -211,7 +211,8 @@ class Node:
             metrics.observe(stream, event, since_s)
             hosts.changed(stream)
 
-        lives = Timelines(observe)
+        right = PublishRight.load(identity.keys)
+        lives = Timelines(observe, quiet=bool(right and right.job))  # under `train`, the log is the trainer's too
         hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
         metrics.add(FleetCollector(hosts.owned))
         self._witness = TimelineRecorder(self.driver, lives)
@@ -245,7 +246,7 @@ class Node:
         self._trainer.may_use_ram = may_use_ram
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
         remote_head = None
-        if right := PublishRight.load(identity.keys):
+        if right:
             remote_head = RemoteHead(self.driver, right)
             if not self._is_head:
                 self._trainer.seed_only(right.stream)

@@ -74,7 +74,7 @@ async def lease_current(
                             tell(f"verifying the files of version {current.version}", False)
                         return await holds.enter_async_context(others.holding(client, current))
             except UnknownStreamError:
-                tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)
+                tell(await _unheard(client, stream, goal), False)
             except NotRunningError:
                 tell("waiting for the daemon", False)
             except LocalError as error:
@@ -83,6 +83,8 @@ async def lease_current(
                 if bars and status.progress:
                     show = show or display.enter_context(bars())
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
+                if not (awaited or status.head or status.progress):
+                    awaited = await _unheard(client, stream, goal), False
                 tell(*awaited or (describe(status), status.progress is not None))
             await asyncio.sleep(_POLL_S)
 
@@ -91,6 +93,13 @@ async def release(holds: contextlib.AsyncExitStack) -> None:
     """Release leases, and ignore the error for a lost one. Nothing that was read under such a lease is served."""
     with contextlib.suppress(LocalError):
         await holds.aclose()
+
+
+async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> str:
+    """Describe the wait for a stream of which the daemon knows no version."""
+    if goal.is_early():
+        return f"asking the cluster for the latest version of stream {stream}"
+    return f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}"
 
 
 async def _other_streams(client: AsyncClient, stream: str) -> str:
@@ -109,9 +118,13 @@ class _Goal:
         self.is_blocked = False
         self._seen: object = None
 
+    def is_early(self) -> bool:
+        """Return whether the daemon may not have heard from its peers yet. The first call starts the clock."""
+        self._began_s = self._began_s or time.monotonic()
+        return time.monotonic() - self._began_s < _HEAR_S
+
     def is_reached(self, status: StreamStatus, *, is_busy: bool = False) -> bool:
-        now_s = time.monotonic()
-        self._began_s = self._began_s or now_s
+        now_s, is_early = time.monotonic(), self.is_early()
         self._busy_s = (self._busy_s or now_s) if is_busy else 0.0
         self.is_blocked = is_busy and now_s - self._busy_s >= _BUSY_S
         if (seen := (status.state, status.progress)) != self._seen:
@@ -120,7 +133,7 @@ class _Goal:
             return False
         current = status.current.epoch, status.current.version
         if self.order is None:
-            if status.head_age_s is None and not status.publisher and now_s - self._began_s < _HEAR_S:
+            if status.head_age_s is None and not status.publisher and is_early:
                 return False
             self.order = (status.head.epoch, status.head.version) if status.head else current
         is_held_up = self.is_blocked and status.last_error is not None
@@ -139,6 +152,8 @@ def describe(status: StreamStatus) -> str:
         return f"waiting for the first version of stream {status.stream}"
     if status.current and status.current.manifest == status.head.manifest:
         return f"checking whether version {status.current.version} is still the latest"
+    if status.state == StreamState.SEEDING:
+        return f"waiting for version {status.head.version}, which a trainer node downloads only with keep_replica"
     if (doing := _DOING.get(status.state)) and not status.last_error:
         return f"{doing} version {status.head.version}"
     return f"waiting for version {status.head.version}" + (f": {status.last_error.detail}" if status.last_error else "")

@@ -178,7 +178,7 @@ class NodeService:
         head = self._driver.swarm.gossip.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
-        if replica.stream in self._driver.swarm.downloader.planner.seeding:
+        if self._is_seeding(replica.stream):
             return StreamState.SEEDING
         if replica.schedule.rebuilding is not None:
             return StreamState.REBUILDING
@@ -229,6 +229,7 @@ class NodeService:
         """The current version as soon as it is at least this one, or None after `timeout_s`.
 
         A stream that nobody has announced yet may be waited for too: an engine starts before its trainer.
+        Raises UnknownVersionError instead of waiting on a node that keeps no copy because it has a publish token.
         """
         deadline = time.monotonic() + timeout_s
         while stream not in self._replicas and timeout_s > 0 and self._follows(stream):
@@ -251,6 +252,8 @@ class NodeService:
                 left_s = min(left_s, BUSY_RETRY_S)  # an aborted publish sets no event
             if left_s <= 0:
                 return None
+            if self._is_seeding(stream) and self.sharded and self.sharded.remote_head(stream):
+                raise _no_copy(stream)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await changed.wait()
@@ -427,11 +430,8 @@ class NodeService:
                     version=number,
                 )
         except SlotGoneError as error:
-            if replica.stream in self._driver.swarm.downloader.planner.seeding:
-                raise UnknownVersionError(
-                    f"this node publishes {replica.stream} in parts, and holds no whole copy",
-                    remedy="read it on a rollout host, or set keep_replica for the stream",
-                ) from None
+            if self._is_seeding(replica.stream):
+                raise _no_copy(replica.stream) from None
             require_published(replica.stream, version, self._driver.view.published(replica.stream))
             if version is None and not replica.slots.slots():
                 raise UnknownVersionError(
@@ -527,6 +527,9 @@ class NodeService:
         """Let go of what is kept for readers."""
         self._deltas.close()
 
+    def _is_seeding(self, stream: str) -> bool:
+        return stream in self._driver.swarm.downloader.planner.seeding
+
     def _live_streams(self) -> list[str]:
         return sorted(stream for stream in self._replicas if not self._driver.swarm.gossip.is_deleted(stream))
 
@@ -534,10 +537,23 @@ class NodeService:
         if self._driver.swarm.gossip.is_deleted(stream):
             raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
+        if replica is None and self._follows(stream):
+            others = f", only of {', '.join(sorted(self._replicas))}" if self._replicas else ""
+            raise UnknownStreamError(
+                f"this node has not heard of a version of stream {stream!r} yet{others}",
+                remedy="publish its first version, or check its name",
+            )
         if replica is None:
             known = ", ".join(sorted(self._replicas)) or "none yet"
             raise UnknownStreamError(f"this node follows no stream {stream!r}; it follows: {known}")
         return replica
+
+
+def _no_copy(stream: str) -> UnknownVersionError:
+    return UnknownVersionError(
+        f"this node publishes {stream} in parts, and holds no whole copy",
+        remedy="read it on a rollout host, or set keep_replica for the stream",
+    )
 
 
 def _reached(current: Slot | PendingVersion, at_least: int, epoch: int | None) -> bool:

@@ -24,7 +24,7 @@ from ...storage.patch.sources import Parent
 from ...storage.shares.baseline import Baseline
 from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
-from ..config.schema import Config, Stream
+from ..config.schema import Config
 from ..errors import ConflictError, RefusedError
 from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
 from ..publish.context import PublishContext
@@ -79,7 +79,7 @@ class TrainerNode:
 
     def seed_only(self, stream: str) -> None:
         """Download no copy of a stream, unless the configuration asks for one. Call it before the swarm runs."""
-        if not self._keeps_replica(stream):
+        if not self._config.keeps_replica(stream):
             self._driver.swarm.downloader.planner.seeding.add(stream)
 
     def resume_role(self, replica: Replica, *, is_restored: bool) -> None:
@@ -89,7 +89,7 @@ class TrainerNode:
         """
         stream = replica.stream
         is_open = is_restored or not (stream in self._baselines or replica.slots.slots())
-        if is_open and self._gossip.head(stream) is not None and not self._keeps_replica(stream):
+        if is_open and self._gossip.head(stream) is not None and not self._config.keeps_replica(stream):
             if seeding := is_sharded(self._gossip, stream):
                 self._baseline(stream)  # so that the role ends as on any trainer node
             self._driver.set_seeding(stream, seeding=seeding)
@@ -219,7 +219,7 @@ class TrainerNode:
         if failed:
             self._driver.give_up(pending.attempt)
         await finish(asyncio.to_thread(prepare))
-        self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
+        self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
         replica = self._replica(stream)
         part = Part(self._context, grant, layout, baseline, replica.reader)
         slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None
@@ -311,12 +311,6 @@ class TrainerNode:
                 with contextlib.suppress(SlotsBusyError, SlotGoneError):
                     await finish(asyncio.to_thread(replica.slots.inventory.drop, slot))
         replica.versions.checked()
-
-    def _keeps_replica(self, stream: str) -> bool:
-        gateway = self._config.gateway
-        return self._config.stream.get(stream, Stream()).keep_replica or bool(
-            gateway.listen and gateway.stream == stream
-        )
 
     def _baseline(self, stream: str) -> Baseline:
         if stream not in self._baselines:

@@ -43,9 +43,10 @@ Observer = Callable[[str, TimelineEvent, float], None]
 
 
 class Timelines:
-    """The timelines of recent versions. Used on the event loop."""
+    """The timelines of recent versions. Used on the event loop. If `quiet`, it logs at debug level."""
 
-    def __init__(self, observe: Observer, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, observe: Observer, clock: Callable[[], float] = time.time, *, quiet: bool = False) -> None:
+        self._quiet = quiet
         self._observe = observe
         self._clock = clock
         self._lives: dict[str, OrderedDict[str, VersionLife]] = {}
@@ -64,7 +65,8 @@ class Timelines:
         )
         if len(lives) > KEPT:
             lives.popitem(last=False)
-        _log.info("version", stream=stream, version=version, trace=trace, moment=moment, after_s=round(since_s, 4))
+        log = _log.debug if self._quiet else _log.info
+        log("version", stream=stream, version=version, trace=trace, moment=moment, after_s=round(since_s, 4))
         self._observe(stream, moment, since_s)
         for queue, wanted in self._listeners.items():
             if wanted == stream:

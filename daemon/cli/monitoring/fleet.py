@@ -58,7 +58,7 @@ def _row(host: FleetHost) -> list[str]:
 
 def _state(host: FleetHost) -> str:
     if not host.online:
-        return "offline"
+        return "publisher, offline" if host.role == "publisher" and not host.gateways else "offline"
     if host.problem:
         return host.problem
     if host.source == "pending":

@@ -221,14 +221,18 @@ def serve(
         config = connect.config_of(home)  # another serve may have joined meanwhile
         _check_joined(home, config, token, joining)
     elif token:
+        token = setup.read_token(token)
+        _refuse_publish_token(token)
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
-        _join(home, setup.read_token(token), socket, joining, early.streams, as_json=as_json)
+        _join(home, token, socket, joining, early.streams, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
         raise HomeError(f"{home.root}: this host has not joined", remedy="give --join TOKEN, or $PATCHSWARM_JOIN_TOKEN")
     daemon = socket.expanduser().absolute() if socket else config.local.socket
     is_ours = home.is_initialised() and daemon == config.local.socket and os.access(home.root, os.W_OK)
     settings = gateway_config(config, daemon)
+    if is_ours:
+        _refuse_trainer_home(home, config, settings.streams)
     for name in settings.streams if is_ours else ():
         if not config.streams.follows(name):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
@@ -310,6 +314,33 @@ def _join(
             if not (home.is_initialised() or (isinstance(error, InUseError) and time.monotonic() < until_s)):
                 raise
             time.sleep(0.2)
+
+
+def _refuse_publish_token(token: str) -> None:
+    """Raise RefusedError for a trainer's token, whose nodes download no weights."""
+    import contextlib
+
+    from ....protocol.wire.enrollment import TokenError, decode_token
+
+    with contextlib.suppress(TokenError):  # joining reports it
+        if decode_token(token).publish:
+            raise RefusedError(
+                "this is a publish token, whose nodes keep no copy of the weights",
+                remedy="give serve a token from 'patchswarm invite' without --publish",
+            )
+
+
+def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None:
+    """Raise HomeError if the home's daemon would never download one of these streams."""
+    from ...pki.publish_right import PublishRight
+
+    right = PublishRight.load(home.keys) if os.access(home.keys, os.R_OK) else None
+    if right and right.stream in streams and not config.keeps_replica(right.stream):
+        raise HomeError(
+            f"{home.root} joined with a publish token, so it keeps no copy of {right.stream}",
+            remedy=f"run 'patchswarm leave --home {home.root}' and use a token without --publish, "
+            f"or set keep_replica for the stream in {home.config}",
+        )
 
 
 def _check_joined(home: Home, config: Config, token: str | None, joining: dict[str, Any]) -> None:

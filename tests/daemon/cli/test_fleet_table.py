@@ -35,3 +35,12 @@ def test_a_release_is_shown_as_text_and_never_guessed(monkeypatch):
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()
     assert [line.split()[3] for line in lines] == ["RELEASE", "0.4.0", "older", r"\x1b[2J\n", "?"]
+
+
+def test_an_earlier_trainer_node_does_not_look_like_a_lost_rollout_host(monkeypatch):
+    facts = {"name": "h", "node": "n", "site": "b", "online": False, "source": "record", "last_contact_s": 1}
+    hosts = [FleetHost(**facts, role=role) for role in ("publisher", "rollout")]
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
+    lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
+    assert [line.partition(" ago")[2].strip() for line in lines] == ["publisher, offline", "offline"]

@@ -36,7 +36,7 @@ async def test_an_empty_fleet_and_bad_arguments_fail(root):
         await head.publish("qwen", write_tree(root / "v1", model(1)))
         with pytest.raises(BarrierTimeoutError, match=r"0 of 0 hosts.*no rollout host"):
             await client.wait_fleet("qwen", 1, until="committed", timeout_s=0)
-        with pytest.raises(BarrierTimeoutError, match="nothing is published"):
+        with pytest.raises(BarrierTimeoutError, match=r"nothing is published.*timeout_s"):
             await client.wait_fleet("qwne", 1, timeout_s=0)
         with pytest.raises(UnknownStreamError, match="it has: qwen"):
             await client.fleet("qwne")
