@@ -62,7 +62,7 @@ SHELL = {
         "python - ": Run(),
     },
     "docs/scheduled-trainers.md": dict.fromkeys(
-        ("export PATCHSWARM_JOIN_TOKEN", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
+        ("install -m 600", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
     ),
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
