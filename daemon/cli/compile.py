@@ -59,10 +59,8 @@ def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
 
 
 def _progress(batches: dict[str, Batch]) -> str:
-    return ", ".join(
-        f"{name} {len(batch.done)} of {batch.total}" if batch.total else f"{name} waiting"
-        for name, batch in batches.items()
-    )
+    begun = [f"{name} {len(batch.done)} of {batch.total}" for name, batch in batches.items() if batch.total]
+    return ", ".join(begun) or "starting"
 
 
 def compile_for(name: str | None = None, processes: int = 0, batch: Batch | None = None) -> str:

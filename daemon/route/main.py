@@ -164,7 +164,7 @@ class _Syncer:
         except (LocalError, RouterError) as error:
             if self._failures.get(event) != str(error):
                 if isinstance(error, UnknownStreamError) and self._fleet is None:  # a router starts before its trainer
-                    _log.info("waiting for the stream's first version", stream=self._stream, reason=str(error))
+                    _log.info("waiting for the stream's first version", stream=self._stream, reason=error.args[0])
                 else:
                     _log.warning(event, reason=str(error))
             self._failures[event] = str(error)

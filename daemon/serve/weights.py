@@ -114,17 +114,19 @@ async def _other_streams(client: AsyncClient, stream: str) -> str:
 class _Goal:
     def __init__(self) -> None:
         self.order: tuple[int, int] | None = None
-        self._began_s = self._moved_s = self._busy_s = 0.0
+        self._began_s = self._unheard_s = self._moved_s = self._busy_s = 0.0
         self.is_blocked = False
         self._seen: object = None
 
     def is_early(self) -> bool:
         """Return whether the daemon may not have heard from its peers yet. The first call starts the clock."""
-        self._began_s = self._began_s or time.monotonic()
-        return time.monotonic() - self._began_s < _HEAR_S
+        self._unheard_s = self._unheard_s or time.monotonic()
+        return time.monotonic() - self._unheard_s < _HEAR_S
 
     def is_reached(self, status: StreamStatus, *, is_busy: bool = False) -> bool:
-        now_s, is_early = time.monotonic(), self.is_early()
+        now_s = time.monotonic()
+        self._began_s = self._began_s or now_s
+        is_early = now_s - self._began_s < _HEAR_S
         self._busy_s = (self._busy_s or now_s) if is_busy else 0.0
         self.is_blocked = is_busy and now_s - self._busy_s >= _BUSY_S
         if (seen := (status.state, status.progress)) != self._seen:

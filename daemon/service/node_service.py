@@ -538,6 +538,10 @@ class NodeService:
             raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
         if replica is None and self._follows(stream):
+            if self._driver.swarm.gossip.head_header(stream) is not None:
+                raise UnknownStreamError(
+                    f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
+                )
             others = f", only of {', '.join(sorted(self._replicas))}" if self._replicas else ""
             raise UnknownStreamError(
                 f"this node has not heard of a version of stream {stream!r} yet{others}",

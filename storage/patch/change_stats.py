@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -82,6 +82,8 @@ class ChangeStats(msgspec.Struct, frozen=True, kw_only=True):
     """By name, layer numbers replaced by `*`; in the order of the checkpoint."""
     exponents: list[ExponentPart]
     distances: list[Distance]
+    one_band_patch_bytes: int = 0
+    """`patch_bytes` with one band, which is what hosts get that rebuild on demand."""
 
 
 def group_of(name: str) -> str:
@@ -104,6 +106,7 @@ def compare_checkpoints(
     match = _matching(old, new)
     tensors = _Encoder(codec)
     others = _Encoder(codec)
+    one_band = _Encoder(replace(codec, bands=1))
     seen = _Seen()
     total, done = new.layout.size, 0
     places = list(old.layout.placed())
@@ -118,14 +121,16 @@ def compare_checkpoints(
             before = old.read(source.file, source.offset + first, size) if source is not None else None
             if counts is not None and before is not None:
                 counts.see(before, after)
-            (tensors if is_tensor else others).add(Span(placed.number, region.kind, first, before, after))
+            for encoder in (tensors if is_tensor else others, one_band):
+                encoder.add(Span(placed.number, region.kind, first, before, after))
             done += size
             progress(done, total)
         if counts is not None:
             seen.add(placed, counts)
     old.check_unchanged()
     new.check_unchanged()
-    return seen.result(total, tensors.finish(), others.finish())
+    found = seen.result(total, tensors.finish(), others.finish())
+    return msgspec.structs.replace(found, one_band_patch_bytes=one_band.finish())
 
 
 def _matching(old: Source, new: Source) -> list[int]:

@@ -20,7 +20,10 @@ async def test_the_tutorial_trains_on_each_version_and_ends_with_the_trainers_we
     printed = await paste(script_of("docs/tutorial.md"), root, environment=environment, timeout_s=1100)
 
     assert "PASSED" in printed
-    assert re.findall(r"rollouts are from version (\d)", printed) == ["1", "2", "3", "4"]
+    steps = re.findall(r"rollouts from version (\d), which took ([\d,]+) bytes", printed)
+    assert [version for version, _ in steps] == ["1", "2", "3", "4"]
+    whole, *patches = (int(size.replace(",", "")) for _, size in steps)
+    assert max(patches) < whole / 10
     assert '"weight_version":"5"' in printed
     assert re.search(r'"match": ?true', printed)
     start, is_added, _ = (root / "route.log").read_text().partition("gateway added")

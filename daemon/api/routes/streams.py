@@ -73,7 +73,7 @@ class StreamEndpoints:
                 VersionQuery,
                 Nothing,
                 VersionInfo,
-                problems=(unknown, InvalidRequestError, VersionNotReadyError),
+                problems=(unknown, UnknownVersionError, InvalidRequestError, VersionNotReadyError),
             ),
             Endpoint(
                 "GET",

@@ -332,10 +332,13 @@ def _refuse_publish_token(token: str) -> None:
 
 def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None:
     """Raise HomeError if the home's daemon would never download one of these streams."""
+    from ...pki.identity import Identity
     from ...pki.publish_right import PublishRight
 
     right = PublishRight.load(home.keys) if os.access(home.keys, os.R_OK) else None
-    if right and right.stream in streams and not config.keeps_replica(right.stream):
+    if not right or right.stream not in streams or config.keeps_replica(right.stream):
+        return
+    if Identity.load(home).publisher_key is None:  # it may have become the head since
         raise HomeError(
             f"{home.root} joined with a publish token, so it keeps no copy of {right.stream}",
             remedy=f"run 'patchswarm leave --home {home.root}' and use a token without --publish, "

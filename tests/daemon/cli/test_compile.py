@@ -38,7 +38,7 @@ def test_it_reports_progress_into_a_pipe_and_ends_with_its_children_at_a_signal(
         line = [sys.executable, "-P", "-c", PROGRAM]
         process = stack.enter_context(subprocess.Popen(line, stderr=subprocess.PIPE, text=True))
         stack.callback(process.kill)
-        assert "compiling kernels: generic 1 of 3, native waiting\n" in process.stderr
+        assert "compiling kernels: generic 1 of 3\n" in process.stderr
         children = descendants(process.pid)
         process.send_signal(number)
         assert process.wait(10) == code

@@ -53,7 +53,8 @@ def test_two_directories_are_compared_without_a_daemon(steps):
     assert first[1].split()[0] == "changed"
     assert first[1].endswith("of 1,177,600 elements)")
     assert "x smaller" in first[2]
-    assert first[3].endswith("of it reached")
+    assert "hosts under 'serve'" in first[3]
+    assert first[4].endswith("of it reached")
     tables = sections(text)
     assert [row[0] for row in tables["DTYPE", "TENSORS"]] == ["BF16"]
     assert [row[0] for row in tables["GROUP", "TENSORS"]] == [

@@ -26,7 +26,10 @@ def test_the_live_screen_says_how_far_the_files_are_behind_and_why_they_were_reb
     screen.print(picture([status], [], []))
     text = screen.export_text()
     assert "on demand" in text
-    assert f"qwen: files at version 4, 5 steps behind (500 B of patches); last rebuild: {SHOWN}" in text
+    assert (
+        f"qwen: files at version 4, 5 steps behind (500 B of patches) until something reads them; last rebuild: {SHOWN}"
+        in text
+    )
 
 
 async def test_control_characters_and_markup_are_shown_literally(root):

@@ -71,6 +71,14 @@ def test_only_parts_that_are_numbers_are_layers(name, group):
     assert group_of(name) == group
 
 
+def test_the_size_with_one_band_is_given_too(two):
+    old, new, *_ = two
+    with reader.scan(old) as before, reader.scan(new) as after:
+        one_band = compare_checkpoints(before, after, codec=CodecOptions(bands=1))
+    found = compare(old, new)
+    assert found.patch_bytes < found.one_band_patch_bytes == pytest.approx(one_band.patch_bytes, rel=0.02)
+
+
 def test_the_patch_is_about_what_its_bound_says(two):
     old, new, *_ = two
     found = compare(old, new)
