@@ -71,12 +71,18 @@ def test_only_parts_that_are_numbers_are_layers(name, group):
     assert group_of(name) == group
 
 
-def test_the_size_with_one_band_is_given_too(two):
-    old, new, *_ = two
+def test_the_size_with_one_band_is_given_too(tmp_path):
+    """Only the smallest values change, as in training, so several bands give a smaller patch."""
+    values = np.random.default_rng(0).normal(size=1 << 20).astype(np.float32)
+    bits = (values.view(np.uint32) >> 16).astype(np.uint16)
+    old, new = (
+        write(tmp_path / name, {"w": Tensor("BF16", (1024, 1024), each.view(np.uint8))})
+        for name, each in [("1", bits), ("2", bits + (np.abs(values) < 2**-7))]
+    )
     with reader.scan(old) as before, reader.scan(new) as after:
         one_band = compare_checkpoints(before, after, codec=CodecOptions(bands=1))
     found = compare(old, new)
-    assert found.patch_bytes < found.one_band_patch_bytes == pytest.approx(one_band.patch_bytes, rel=0.02)
+    assert 1.2 * found.patch_bytes < found.one_band_patch_bytes == pytest.approx(one_band.patch_bytes, rel=0.02)
 
 
 def test_the_patch_is_about_what_its_bound_says(two):
