@@ -99,16 +99,14 @@ async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> str:
     """Describe the wait for a stream of which the daemon knows no version."""
     if goal.is_early():
         return f"asking the cluster for the latest version of stream {stream}"
-    return f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}"
-
-
-async def _other_streams(client: AsyncClient, stream: str) -> str:
-    """Name the streams that exist, in case this one is misspelled."""
+    versions: dict[str, int | None] = {}
     with contextlib.suppress(LocalError):
-        names = [each.stream for each in (await client.cluster_streams()).streams if not each.deleted]
-        if names and stream not in names:
-            return f"; so far the cluster has only {', '.join(names[:8])}"
-    return ""
+        versions = {each.stream: each.version for each in (await client.cluster_streams()).streams if not each.deleted}
+    if versions.get(stream) is not None:
+        return f"waiting for the daemon to open stream {stream}; see 'patchswarm status'"
+    is_unknown = versions and stream not in versions  # it may be misspelled
+    others = f"; so far the cluster has only {', '.join(list(versions)[:8])}" if is_unknown else ""
+    return f"waiting for the first version of stream {stream}{others}"
 
 
 class _Goal:

@@ -237,6 +237,10 @@ class NodeService:
                 async with asyncio.timeout(max(deadline - time.monotonic(), 0)):
                     await self._appeared.wait()
             except TimeoutError:
+                if self._driver.swarm.gossip.head_header(stream) is not None:
+                    raise VersionNotReadyError(
+                        f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
+                    ) from None
                 raise VersionNotReadyError(
                     f"stream {stream!r} is not announced after {timeout_s:g} s", remedy="wait longer, or check its name"
                 ) from None

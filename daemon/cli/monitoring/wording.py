@@ -31,5 +31,5 @@ def files(state: StreamFiles) -> str:
     text = "no files yet" if state.version is None else f"files at version {state.version}"
     if steps := state.pending_steps:
         text += f", {steps} {'step' if steps == 1 else 'steps'} behind ({format_size(state.pending_bytes)} of patches)"
-        text += " until something reads them"
+        text += ", rebuilt when needed"
     return f"{text}; last rebuild: {console.printable(state.rebuild_reason)}" if state.rebuild_reason else text

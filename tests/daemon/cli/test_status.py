@@ -27,7 +27,7 @@ def test_the_live_screen_says_how_far_the_files_are_behind_and_why_they_were_reb
     text = screen.export_text()
     assert "on demand" in text
     assert (
-        f"qwen: files at version 4, 5 steps behind (500 B of patches) until something reads them; last rebuild: {SHOWN}"
+        f"qwen: files at version 4, 5 steps behind (500 B of patches), rebuilt when needed; last rebuild: {SHOWN}"
         in text
     )
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import shutil
 from unittest.mock import Mock
 
 import msgspec
@@ -14,11 +15,12 @@ from support.streams import model, write_tree
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.cluster import setup
-from patchswarm.daemon.client.errors import UnknownStreamError, UnknownVersionError
+from patchswarm.daemon.client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.update.follower import Follower, Target
 from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import PUBLISHER_KEY
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.serve import main as serve_main
 from patchswarm.daemon.serve import weights
@@ -52,7 +54,7 @@ def leasing(client, told):
     return running(weights.lease_current(client, "qwen", holds, lambda text, _: told.append(text), None, OtherNodes()))
 
 
-async def test_serve_refuses_the_token_and_a_home_without_a_replica(token, root, monkeypatch):
+async def test_serve_refuses_the_token_and_a_home_without_a_replica(head, token, root, monkeypatch):
     monkeypatch.setattr(serve_main, "run", run := Mock())
     monkeypatch.setattr(logs, "configure", Mock())
     line = ["serve", "--stream", "qwen", "--engine", "vllm", "--gateway-listen", "127.0.0.1:0", "--site", "b"]
@@ -68,9 +70,12 @@ async def test_serve_refuses_the_token_and_a_home_without_a_replica(token, root,
     refused = await serve()
     assert (refused.exit_code, "joined with a publish token" in refused.stderr) == (Exit.HOME, True)
     run.assert_not_called()
+    shutil.copy(head.home.keys / PUBLISHER_KEY, home.keys)  # as if it had become the head
+    assert (await serve()).exit_code == 0
+    (home.keys / PUBLISHER_KEY).unlink()
     home.config.write_text(home.config.read_text() + "\n[stream.qwen]\nkeep_replica = true\n")
     assert (await serve()).exit_code == 0
-    run.assert_called_once()
+    assert run.call_count == 2
 
 
 async def test_no_reader_waits_in_silence_and_a_former_node_is_no_rollout_host(head, token, root):
@@ -108,3 +113,15 @@ async def test_a_stream_without_a_version_is_told_apart_from_one_that_is_not_fol
             assert told[0] == "asking the cluster for the latest version of stream qwen"
             monkeypatch.setattr(weights, "_HEAR_S", 0)
             await until(lambda: told[-1] == "waiting for the first version of stream qwen")
+
+
+async def test_a_stream_that_cannot_be_opened_is_not_called_unpublished(head, member, root, monkeypatch):
+    monkeypatch.setattr(weights, "_HEAR_S", 0)
+    (member.config.storage.slot_dir / "qwen").touch()
+    await head.publish("qwen", write_tree(root / "v1", model(1)))
+    async with AsyncClient(member.config.local.socket) as client, leasing(client, told := []):
+        await until(lambda: "waiting for the daemon to open stream qwen" in "".join(told))
+        with pytest.raises(UnknownStreamError, match="has not opened its copy"):
+            await client.status("qwen")
+    with pytest.raises(VersionNotReadyError, match="has not opened its copy"):
+        await member.node.service.wait("qwen", 1, 0.01)
