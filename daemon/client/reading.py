@@ -45,5 +45,8 @@ def not_arrived(stream: str, version: int | None, wait_s: float, streams: Iterab
     """Return the error for a version that did not arrive in time. `streams` are those that the node follows."""
     wanted = "any version" if version is None else f"version {version}"
     followed = sorted(each.stream for each in streams)
-    unheard = "" if stream in followed else f"; nobody has announced it, only {', '.join(followed) or 'none'}"
+    others = f", only of {', '.join(followed)}" if followed else ""
+    unheard = (
+        "" if stream in followed else f"; this node has no copy of it{others}; check its name and 'patchswarm status'"
+    )
     return VersionNotReadyError(f"stream {stream!r} has not had {wanted} here within {wait_s:g} s{unheard}")

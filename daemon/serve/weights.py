@@ -11,7 +11,7 @@ from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
-from ..client.schemas import Backlog, StreamState, StreamStatus, VersionInfo
+from ..client.schemas import Backlog, ClusterStream, StreamState, StreamStatus, VersionInfo
 from ..config.units import format_size
 from .other_nodes import OtherNodes
 
@@ -99,13 +99,15 @@ async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> str:
     """Describe the wait for a stream of which the daemon knows no version."""
     if goal.is_early():
         return f"asking the cluster for the latest version of stream {stream}"
-    versions: dict[str, int | None] = {}
+    known: dict[str, ClusterStream] = {}
     with contextlib.suppress(LocalError):
-        versions = {each.stream: each.version for each in (await client.cluster_streams()).streams if not each.deleted}
-    if versions.get(stream) is not None:
+        known = {each.stream: each for each in (await client.cluster_streams()).streams if not each.deleted}
+    if (found := known.get(stream)) and found.version is not None:
+        if not found.followed:
+            return f"waiting for the daemon to follow stream {stream}; see streams.follow in its config.toml"
         return f"waiting for the daemon to open stream {stream}; see 'patchswarm status'"
-    is_unknown = versions and stream not in versions  # it may be misspelled
-    others = f"; so far the cluster has only {', '.join(list(versions)[:8])}" if is_unknown else ""
+    is_unknown = known and not found  # it may be misspelled
+    others = f"; so far the cluster has only {', '.join(list(known)[:8])}" if is_unknown else ""
     return f"waiting for the first version of stream {stream}{others}"
 
 

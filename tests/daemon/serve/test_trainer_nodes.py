@@ -49,9 +49,9 @@ async def running(work):
         await asyncio.wait([task])
 
 
-def leasing(client, told):
+def leasing(client, told, stream="qwen"):
     holds = contextlib.AsyncExitStack()
-    return running(weights.lease_current(client, "qwen", holds, lambda text, _: told.append(text), None, OtherNodes()))
+    return running(weights.lease_current(client, stream, holds, lambda text, _: told.append(text), None, OtherNodes()))
 
 
 async def test_serve_refuses_the_token_and_a_home_without_a_replica(head, token, root, monkeypatch):
@@ -123,5 +123,18 @@ async def test_a_stream_that_cannot_be_opened_is_not_called_unpublished(head, me
         await until(lambda: "waiting for the daemon to open stream qwen" in "".join(told))
         with pytest.raises(UnknownStreamError, match="has not opened its copy"):
             await client.status("qwen")
+        with pytest.raises(VersionNotReadyError, match="no copy of it; check its name and 'patchswarm status'"):
+            await client.pull("qwen", root / "out", wait_s=0.01)
     with pytest.raises(VersionNotReadyError, match="has not opened its copy"):
         await member.node.service.wait("qwen", 1, 0.01)
+
+
+async def test_a_stream_that_the_daemon_does_not_follow_is_not_called_unpublished(head, token, root, monkeypatch):
+    monkeypatch.setattr(weights, "_HEAR_S", 0)
+    await head.publish("other", write_tree(root / "v1", model(1)))
+    async with (
+        Single(*await joined(token, root)).running() as node,
+        AsyncClient(node.config.local.socket) as client,
+        leasing(client, told := [], "other"),
+    ):
+        await until(lambda: "to follow stream other; see streams.follow" in "".join(told))
