@@ -358,5 +358,5 @@ def test_a_wrong_command_line(node):
 
 def test_a_stream_that_nobody_announces_is_waited_for_and_the_ones_there_are_named(fleet, stream, published, tmp_path):
     line = refused(fleet.head, Exit.TIMEOUT, "pull", "--stream", "typo", "--out", tmp_path / "out", "--wait", "0.2")
-    assert re.search(r"'typo'.* 0\.2 s.*announced", line)
+    assert re.search(r"'typo'.* 0\.2 s.*no copy of it", line)
     assert stream in line
