@@ -45,7 +45,7 @@ def not_arrived(stream: str, version: int | None, wait_s: float, streams: Iterab
     """Return the error for a version that did not arrive in time. `streams` are those that the node follows."""
     wanted = "any version" if version is None else f"version {version}"
     followed = sorted(each.stream for each in streams)
-    others = f", only of {', '.join(followed)}" if followed else ""
+    others = f", and has opened only {', '.join(followed)}" if followed else ""
     unheard = (
         "" if stream in followed else f"; this node has no copy of it{others}; check its name and 'patchswarm status'"
     )
