@@ -57,7 +57,10 @@ def register() -> None:
 
 @contextlib.contextmanager
 def _contained() -> Iterator[None]:
-    """Log an exception of the plugin's own code instead of raising it."""
+    """Log an exception of the plugin's own code, which would otherwise end SGLang's scheduler.
+
+    SGLang then goes on as it does without the plugin, and a reload that the plugin could not check is unconfirmed.
+    """
     try:
         yield
     except Exception as error:

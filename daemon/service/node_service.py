@@ -237,10 +237,7 @@ class NodeService:
                 async with asyncio.timeout(max(deadline - time.monotonic(), 0)):
                     await self._appeared.wait()
             except TimeoutError:
-                if self._driver.swarm.gossip.head_header(stream) is not None:
-                    raise VersionNotReadyError(
-                        f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
-                    ) from None
+                self._refuse_if_announced(stream, VersionNotReadyError)
                 raise VersionNotReadyError(
                     f"stream {stream!r} is not announced after {timeout_s:g} s", remedy="wait longer, or check its name"
                 ) from None
@@ -534,6 +531,13 @@ class NodeService:
     def _is_seeding(self, stream: str) -> bool:
         return stream in self._driver.swarm.downloader.planner.seeding
 
+    def _refuse_if_announced(self, stream: str, error: type[UnknownStreamError | VersionNotReadyError]) -> None:
+        """Raise `error` if a followed stream without a replica has versions, so that it is not called unpublished."""
+        if self._driver.swarm.gossip.head_header(stream) is not None:
+            raise error(
+                f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
+            ) from None
+
     def _live_streams(self) -> list[str]:
         return sorted(stream for stream in self._replicas if not self._driver.swarm.gossip.is_deleted(stream))
 
@@ -542,10 +546,7 @@ class NodeService:
             raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
         if replica is None and self._follows(stream):
-            if self._driver.swarm.gossip.head_header(stream) is not None:
-                raise UnknownStreamError(
-                    f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
-                )
+            self._refuse_if_announced(stream, UnknownStreamError)
             others = f", only of {', '.join(sorted(self._replicas))}" if self._replicas else ""
             raise UnknownStreamError(
                 f"this node has not heard of a version of stream {stream!r} yet{others}",
