@@ -21,6 +21,8 @@ from .transitions import MOVING, State
 
 RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 60.0
+NOT_CHECKED_YET: Final = "the engine has not been checked yet"
+"""The cause of `Fault.UNCHECKED` until a new gateway's first poll has ended."""
 
 Check = Literal["files", "delta", "pass", "source"]
 """What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass.
@@ -177,6 +179,11 @@ class GatewayState:
             goal = self.model.goal
             return f"the engine is catching up with version {goal.version}" if goal and self.model.catches_up else ""
         return self.why(Fault.BLOCKED) or f"the engine is not available: {self.why(min(self.faults))}"
+
+    @property
+    def awaits_first_check(self) -> bool:
+        """Whether requests are blocked only because a new gateway's first poll has not ended."""
+        return [each.why for each in self.faults.values()] == [NOT_CHECKED_YET] and not self.model.lost
 
     @property
     def trouble(self) -> str:

@@ -29,7 +29,7 @@ from ...client.schemas import VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
 from ..core.events import Aimed, Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
-from ..core.state import Fault
+from ..core.state import NOT_CHECKED_YET, Fault
 from ..core.transitions import Event
 from ..drivers.base import Engine, EngineError
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
@@ -93,7 +93,7 @@ class Updater:
         self._lag_before_stop = 0
         """How many versions the model was behind before its last update, if that was a stop on the way."""
         self._loses_ground = False
-        gate.dispatch(Diagnosed(Fault.UNCHECKED, "the engine has not been checked yet"), quiet=True)
+        gate.dispatch(Diagnosed(Fault.UNCHECKED, NOT_CHECKED_YET), quiet=True)
 
     @property
     def followers(self) -> Sequence[Follower]:

@@ -169,3 +169,47 @@ async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_a
         await engine.allow(None)
         await until(lambda: not gateway.updater.context.gate.blocked)
         assert (await gateway.generate(COMPLETE)).status == 200
+
+
+WAITS = {"min_version": 1, "wait_s": 20}
+
+
+@pytest.mark.parametrize("asked", [WAITS, {"min_version": 1}, {"wait_s": 20}])
+async def test_a_request_that_may_wait_outlasts_a_new_gateways_first_check(open_gateway, node, engine, asked):
+    await node.commit(1)
+    engine.responsive.clear()
+    gateway = await open_gateway(engine)
+    asyncio.get_running_loop().call_later(3, engine.responsive.set)
+    with takes(3, 4):
+        answer = await gateway.generate(COMPLETE, weight_version=asked)
+    assert answer.status == 200
+    if "min_version" in asked:
+        assert answer.json()["weight_version"] == "1"
+
+
+@pytest.mark.parametrize(("asked", "waits_s"), [({}, 0), ({"min_version": 1, "wait_s": 2}, 2)])
+async def test_the_first_check_holds_a_request_no_longer_than_it_may_wait(open_gateway, engine, asked, waits_s):
+    engine.responsive.clear()
+    gateway = await open_gateway(engine)
+    with takes(waits_s):
+        answer = await gateway.generate(COMPLETE, weight_version=asked)
+    assert answer.status == 503
+    assert answer.json()["error"]["message"].endswith("the engine has not been checked yet; try again")
+
+
+async def test_a_first_check_that_hangs_ends_the_wait_with_its_cause(open_gateway, engine):
+    engine.responsive.clear()
+    gateway = await open_gateway(engine)
+    with takes(STALL_S, STALL_S + 2):
+        answer = await gateway.generate(COMPLETE, weight_version={"min_version": 1, "wait_s": 100})
+    assert answer.status == 503
+    assert "(--stall-timeout)" in answer.json()["error"]["message"]
+
+
+async def test_a_first_check_that_fails_ends_the_wait_with_its_cause(local):
+    async with host.gateway(local[1], engine_url="http://127.0.0.1:1") as gateway:
+        with takes(0, 1):
+            answer = await gateway.generate(COMPLETE, weight_version=WAITS)
+    assert answer.status == 503
+    assert "checked yet" not in answer.json()["error"]["message"]
+    assert "127.0.0.1:1" in answer.json()["error"]["message"]
