@@ -182,8 +182,8 @@ class GatewayState:
 
     @property
     def awaits_first_check(self) -> bool:
-        """Whether requests are blocked only because a new gateway's first poll has not ended."""
-        return [each.why for each in self.faults.values()] == [NOT_CHECKED_YET] and not self.model.lost
+        """Whether `blocked` only says that a new gateway's first poll has not ended."""
+        return bool(self.faults) and self.why(min(self.faults)) == NOT_CHECKED_YET and not self.model.lost
 
     @property
     def trouble(self) -> str:

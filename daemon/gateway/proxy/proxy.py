@@ -184,7 +184,8 @@ class Proxy:
         own_id = request.app.get(access.HEALTH_HEADERS, {}).get(access.ID_HEADER)
         if field and own_id and self._engine.name in {"vllm", "sglang"} and member(fields, field) is None:
             changes = changes | {field: encode(prefix + stored_id(own_id))}
-        if request.headers.get(access.STREAM_HEADER) and len(self._followers) > 1 and not self._gate.blocked:
+        is_in_trouble = self._gate.blocked and not self._gate.state.awaits_first_check
+        if request.headers.get(access.STREAM_HEADER) and len(self._followers) > 1 and not is_in_trouble:
             for adapter in filter(None, named & self._followers.keys()):
                 self._check_adapter(request, self._followers[adapter])
         stream = follower.target.stream if follower else ""

@@ -11,6 +11,7 @@ from daemon.gateway.simulated import simulated, takes
 from daemon.single import until
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.access import STREAM_HEADER
 from patchswarm.daemon.gateway.core.events import Diagnosed, Held
 from patchswarm.daemon.gateway.core.state import Pause
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
@@ -213,3 +214,15 @@ async def test_a_first_check_that_fails_ends_the_wait_with_its_cause(local):
     assert answer.status == 503
     assert "checked yet" not in answer.json()["error"]["message"]
     assert "127.0.0.1:1" in answer.json()["error"]["message"]
+
+
+async def test_a_routed_request_does_not_wait_through_the_first_check_for_a_missing_adapter(open_gateway, node, engine):
+    await node.commit(1)
+    engine.responsive.clear()
+    gateway = await open_gateway(engine, adapters={"poet": "poet"})
+    asyncio.get_running_loop().call_later(3, engine.responsive.set)
+    body = {"model": "poet", "prompt": "hi", "weight_version": {"wait_s": 20}}
+    with takes(0):
+        answer = await gateway.ask(COMPLETE, body, headers={STREAM_HEADER: "poet"})
+    assert answer.status == 503
+    assert "stream poet: no weights confirmed yet" in answer.json()["error"]["message"]
