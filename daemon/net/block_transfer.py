@@ -103,12 +103,12 @@ class BlockTransferDriver:
 
     async def fetch(
         self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False, within_site: bool = False
-    ) -> dict[int, bytes]:
+    ) -> dict[int, memoryview]:
         """Return verified blocks of a version, leaving out those that no peer serves."""
-        got: dict[int, bytes] = {}
+        got: dict[int, memoryview] = {}
 
         async def keep(block: int, data: Body) -> None:
-            got[block] = bytes(data)
+            got[block] = memoryview(data).toreadonly()  # a copy here would be made under the GIL
 
         await self.download(manifest, numbers, digests, keep, pin=pin, within_site=within_site)
         return got

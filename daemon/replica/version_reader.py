@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from itertools import groupby, islice
@@ -38,7 +38,6 @@ from ...storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
 from ...storage.slots.manager import StreamSlots
 from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy, first_blocks
 from ...storage.verify import DIGEST_BYTES, block_digest
-from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
 from ..runtime.threads import finish
@@ -170,7 +169,7 @@ class VersionReader:
         yield Copy(NOTHING)
         yield from copies_elsewhere(self._driver.swarm, self._stream, target)
 
-    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Mapping[int, Body]:
+    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> dict[int, memoryview]:
         """Return those verified blocks of a copy in peers' slots that they supply."""
         is_near = copy.distance is Distance.SITE
         return await self._driver.peers.blocks.fetch(copy.manifest, numbers, digests, within_site=is_near)
@@ -300,7 +299,7 @@ class Reading:
         reader, read, extents = self._reader, copy.read, list(wanted.values())
         by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
         if by_blocks and not path:
-            return {n: memoryview(data) for n, data in (await reader.download(copy, [*wanted], self.digests)).items()}
+            return await reader.download(copy, [*wanted], self.digests)
         replay, digests = await self._replay_from(copy, path)
         history = await self._stored_history() if any(move.backward for move in path) else None
         if copy.distance is Distance.LOCAL:
