@@ -163,10 +163,6 @@ class AdmissionGate:
         return Fault.DOWN in self.state.faults or self.state.model.catches_up
 
     @property
-    def _is_starting(self) -> bool:
-        return self.restarting or self.state.awaits_first_check
-
-    @property
     def loading(self) -> Update | None:
         """The update that has closed the gate."""
         return next((each for each in self.updates.values() if each.closed_s is not None), None)
@@ -223,9 +219,12 @@ class AdmissionGate:
         try:
             while not self.stopping:
                 known, applied, held_by = self.state.streams.get(stream), self.applied(stream), None
-                if why := self.blocked:
+                if (why := self.blocked) and self.state.awaits_first_check and not constraint.is_empty:
+                    # Without a constraint, it would only have waited for the engine's start-up weights.
+                    self._waiting[task], limit_s = (stream, constraint), patience(constraint, None)
+                elif why:
                     # Only a start is waited for. Without a version or a time, a request is better off elsewhere.
-                    limit_s = (own_s if constraint.is_empty else patience(constraint, None)) if self._is_starting else 0
+                    limit_s = (own_s if constraint.is_empty else patience(constraint, None)) if self.restarting else 0
                 elif self._holds or "trainer" in self.state.holds:
                     await self._changed.wait()
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
@@ -246,7 +245,8 @@ class AdmissionGate:
                 if (left_s := arrived_s + limit_s - time.monotonic()) > 0:
                     await within(left_s, self._changed.wait())
                 elif why:
-                    raise EngineUnavailableError(why, remedy="try again" if self._is_starting else None)
+                    is_starting = self.restarting or self.state.awaits_first_check
+                    raise EngineUnavailableError(why, remedy="try again" if is_starting else None)
                 else:
                     raise UpdatePendingError(self.delay(held_by)) if held_by else TimeoutError
             raise GatewayStoppingError("the gateway is stopping")

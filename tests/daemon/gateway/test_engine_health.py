@@ -175,20 +175,20 @@ async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_a
 WAITS = {"min_version": 1, "wait_s": 20}
 
 
-@pytest.mark.parametrize("asked", [WAITS, {"min_version": 1}, {"wait_s": 20}])
+@pytest.mark.parametrize("asked", [WAITS, {"min_version": 1}, {"exact_version": 1}])
 async def test_a_request_that_may_wait_outlasts_a_new_gateways_first_check(open_gateway, node, engine, asked):
     await node.commit(1)
+    await node.commit(2)
     engine.responsive.clear()
     gateway = await open_gateway(engine)
     asyncio.get_running_loop().call_later(3, engine.responsive.set)
     with takes(3, 4):
         answer = await gateway.generate(COMPLETE, weight_version=asked)
     assert answer.status == 200
-    if "min_version" in asked:
-        assert answer.json()["weight_version"] == "1"
+    assert answer.json()["weight_version"] == ("1" if "exact_version" in asked else "2")
 
 
-@pytest.mark.parametrize(("asked", "waits_s"), [({}, 0), ({"min_version": 1, "wait_s": 2}, 2)])
+@pytest.mark.parametrize(("asked", "waits_s"), [({}, 0), ({"wait_s": 2}, 0), ({"min_version": 1, "wait_s": 2}, 2)])
 async def test_the_first_check_holds_a_request_no_longer_than_it_may_wait(open_gateway, engine, asked, waits_s):
     engine.responsive.clear()
     gateway = await open_gateway(engine)
@@ -221,7 +221,7 @@ async def test_a_routed_request_does_not_wait_through_the_first_check_for_a_miss
     engine.responsive.clear()
     gateway = await open_gateway(engine, adapters={"poet": "poet"})
     asyncio.get_running_loop().call_later(3, engine.responsive.set)
-    body = {"model": "poet", "prompt": "hi", "weight_version": {"wait_s": 20}}
+    body = {"model": "poet", "prompt": "hi", "weight_version": WAITS}
     with takes(0):
         answer = await gateway.ask(COMPLETE, body, headers={STREAM_HEADER: "poet"})
     assert answer.status == 503
