@@ -102,15 +102,15 @@ class BlockTransferDriver:
         self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(
-        self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False, within_site: bool = False
-    ) -> dict[int, memoryview]:
+        self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False
+    ) -> dict[int, bytes]:
         """Return verified blocks of a version, leaving out those that no peer serves."""
-        got: dict[int, memoryview] = {}
+        got: dict[int, bytes] = {}
 
         async def keep(block: int, data: Body) -> None:
-            got[block] = memoryview(data).toreadonly()  # a copy here would be made under the GIL
+            got[block] = bytes(data)
 
-        await self.download(manifest, numbers, digests, keep, pin=pin, within_site=within_site)
+        await self.download(manifest, numbers, digests, keep, pin=pin)
         return got
 
     async def download(

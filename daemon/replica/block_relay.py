@@ -56,8 +56,7 @@ class BlockRelay:
         async with self._fetching.setdefault(key, asyncio.Lock()):
             if key in self._kept:
                 return self._kept[key]
-            fetched = await self._driver.peers.blocks.fetch(manifest, [block], digests, pin=pin)
-            if data := bytes(fetched[block]) if fetched else None:
+            if data := (await self._driver.peers.blocks.fetch(manifest, [block], digests, pin=pin)).get(block):
                 self._kept[key] = data
                 asyncio.get_running_loop().call_later(_KEEP_S, self._kept.pop, key, None)
                 if len(self._kept) * BLOCK_BYTES > self._keep_bytes:

@@ -38,6 +38,7 @@ from ...storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
 from ...storage.slots.manager import StreamSlots
 from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy, first_blocks
 from ...storage.verify import DIGEST_BYTES, block_digest
+from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
 from ..runtime.threads import finish
@@ -169,10 +170,15 @@ class VersionReader:
         yield Copy(NOTHING)
         yield from copies_elsewhere(self._driver.swarm, self._stream, target)
 
-    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> dict[int, memoryview]:
+    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Made:
         """Return those verified blocks of a copy in peers' slots that they supply."""
-        is_near = copy.distance is Distance.SITE
-        return await self._driver.peers.blocks.fetch(copy.manifest, numbers, digests, within_site=is_near)
+        is_near, got = copy.distance is Distance.SITE, Made()
+
+        async def keep(number: int, data: Body) -> None:
+            got[number] = memoryview(data).toreadonly()  # `blocks.fetch` would copy it under the GIL
+
+        await self._driver.peers.blocks.download(copy.manifest, numbers, digests, keep, pin=False, within_site=is_near)
+        return got
 
     async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
         """Fetch extents of a copy on other nodes, each within one block. Return a reader of those that came."""

@@ -48,24 +48,6 @@ async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
         assert sorted(map(len, frames)) == sorted(len(block) + 16 for block in BLOCKS)
 
 
-@pytest.mark.parametrize("case", ["same site", "other site"])
-async def test_a_fetched_block_is_the_memory_that_was_verified_and_cannot_be_changed(monkeypatch, case):
-    hashed = []
-
-    async def read(_manifest, block, **_):
-        return BLOCKS[block]
-
-    monkeypatch.setattr(block_transfer, "digest", lambda body: hashed.append(body) or digest(body))
-    with short_path() as root:
-        async with head_of(root) as head, member_of(head, root, site=site_for(head, case)) as host:
-            serving, asking = head.driver.peers, host.driver.peers
-            serving.blocks.read = read
-            await until(lambda: serving.data_connections() and asking.data_connections())
-            fetched = await asking.blocks.fetch(bytes(32), [0], DIGESTS)
-    assert fetched[0].readonly
-    assert np.shares_memory(np.frombuffer(fetched[0], np.uint8), np.frombuffer(hashed[0], np.uint8))
-
-
 def site_for(head, case):
     return "elsewhere" if case == "other site" else head.config.node.site
 

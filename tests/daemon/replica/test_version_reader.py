@@ -5,12 +5,13 @@ import contextlib
 from itertools import islice
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from daemon.single import member_of, until
 from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
 
 from patchswarm.daemon.client.errors import PublishBusyError
-from patchswarm.daemon.net import range_transfer
+from patchswarm.daemon.net import block_transfer, range_transfer
 from patchswarm.daemon.net.range_transfer import BlockPart
 from patchswarm.daemon.replica import version_reader
 from patchswarm.daemon.replica.copies import Copy, Distance
@@ -80,6 +81,17 @@ async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
     assert await read(head, fleet.names[3]) == DATA[3]
     assert received(head, "wan") - before[0] == SIZE
     assert await head.driver.peers.blocks.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
+
+
+async def test_a_downloaded_block_is_the_memory_that_was_verified_and_cannot_be_changed(fleet, monkeypatch):
+    hashed, got, digest = [], {}, block_transfer.digest
+    monkeypatch.setattr(block_transfer, "digest", lambda body: hashed.append(body) or digest(body))
+    reader = fleet.head.node.replicas["s"].reader
+    reader.copies = lambda _: [Copy(fleet.names[1], Distance.FAR)]
+    assert await reader.blocks(fleet.names[1], [0], got.__setitem__) == []
+    assert got[0] == DATA[1]
+    assert got[0].readonly
+    assert np.shares_memory(np.frombuffer(got[0], np.uint8), np.frombuffer(hashed[0], np.uint8))
 
 
 async def test_empty_copies_in_the_site_neither_hide_a_good_one_nor_are_asked_again(fleet, monkeypatch):
