@@ -413,9 +413,10 @@ class Downloader:
         for patch in wanted:
             self._failover.take_over_stalled(patch, alive, now_s)
             self._rebalancer.rebalance(patch, now_s)
-        if any(each.missing_data() or each.missing_meta() for each in wanted) or any(
-            each.missing_meta() for each in self.planner.wanted_metadata()
-        ):
+        unread = [each for each in self.planner.wanted_metadata() if each.missing_meta()]
+        for patch in unread:
+            self._failover.take_over_stalled_metadata(patch, alive, now_s)
+        if unread or any(each.missing_data() or each.missing_meta() for each in wanted):
             self._check_due_s = now_s + CHECK_S
         self.request(now_s)
 

@@ -55,12 +55,19 @@ class Failover:
         if taken:
             self._claim(patch, bits_of(taken))
             self._penalize(data.health.take_failed(), now_s)
-        # Metadata chunks are few, so they are taken over without a claim.
-        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
-        for _ in meta.take_over_stalled(
-            blobs, far.meta, now_s, penalized, wait_s=BLOB_PATIENCE_S + data.progress.max_transfer_s
-        ):
-            pass
+        _take_over_metadata(patch, (data, meta), (near, far), penalized, now_s)
+
+    def take_over_stalled_metadata(self, patch: PatchState, alive: frozenset[bytes], now_s: float) -> None:
+        """Do the same for a patch of which only the metadata is wanted.
+
+        Its relay may never want the patch. A trainer node offers its own chunks only once it has their index, and the
+        relay may wait for that offer.
+        """
+        if patch.opening is None:
+            return  # it has no relays
+        plans = self._plans.update(patch, alive, now_s)
+        offers = self._requester.offers_by_distance(patch, plans[0], origins=False)
+        _take_over_metadata(patch, plans, offers, self._untrusted(plans[0]), now_s)
 
     def _claim(self, patch: PatchState, ordinals: int, rank: int = 0) -> None:
         self._requester.broadcast_claim(Claim(patch.attempt, rank, ChunkSet(ordinals).ranges()))
@@ -131,3 +138,18 @@ class Failover:
             return False
         plans[0].detour |= 1 << pending.ordinal
         return True
+
+
+def _take_over_metadata(
+    patch: PatchState,
+    plans: tuple[DownloadPlan, DownloadPlan],
+    offers: tuple[ChunkSet, ChunkSet],
+    penalized: frozenset[bytes],
+    now_s: float,
+) -> None:
+    """Take over the metadata chunks of stalled relays. They are few, so no claim is sent."""
+    (data, meta), (near, far) = plans, offers
+    blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+    wait_s = BLOB_PATIENCE_S + data.progress.max_transfer_s
+    for _ in meta.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=wait_s):
+        pass

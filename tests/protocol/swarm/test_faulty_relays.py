@@ -91,3 +91,20 @@ def test_offers_of_chunks_that_do_not_exist_are_no_progress():
         relay.liar = InventedProgress(version.attempt)
     head.publish(version)
     world.until(lambda: host.has(version), 60)
+
+
+@pytest.mark.parametrize("site", ["a", "b"], ids=["the head's site", "another site"])
+def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_patch(site):
+    world = World()
+    head, *relays = world.fleet(**{site: 2})
+    world.run(5)
+    version = world.draft(head, chunks=CHUNKS)
+    trainer = world.add("trainer", site)
+    world.run(5)
+    for node in (*relays, trainer):
+        node.swarm.downloader.planner.seeding.add(world.publisher.stream)
+    trainer.swarm.downloader.planner.want_metadata(world.publisher.stream, frozenset([version.digest]))
+    head.publish(version)
+    world.until(lambda: version.lists.keys() <= trainer.store.keys(), 10)
+    assert trainer.store.keys() == version.lists.keys()
+    assert not any(relay.store for relay in relays)
