@@ -14,7 +14,7 @@ from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer, relieve
 from .plan_parts import CLAIM_S
-from .plans import BLOB_PATIENCE_S, HORIZON, DownloadPlan, DownloadPlans
+from .plans import BLOB_PATIENCE_S, HORIZON, OUTSIDER_RANK, DownloadPlan, DownloadPlans
 
 
 class Failover:
@@ -55,19 +55,27 @@ class Failover:
         if taken:
             self._claim(patch, bits_of(taken))
             self._penalize(data.health.take_failed(), now_s)
-        _take_over_metadata(patch, (data, meta), (near, far), penalized, now_s)
+        # Metadata chunks are few, so they are taken over without a claim.
+        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+        for _ in meta.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=_metadata_wait_s(data)):
+            pass
 
     def take_over_stalled_metadata(self, patch: PatchState, alive: frozenset[bytes], now_s: float) -> None:
-        """Do the same for a patch of which only the metadata is wanted.
+        """Do the same for a patch of which only the metadata is wanted, and which its relays may never want.
 
-        Its relay may never want the patch. A trainer node offers its own chunks only once it has their index, and the
-        relay may wait for that offer.
+        A trainer node offers its chunks only once it has their index, and the relays may be waiting for that offer.
+        So it waits for all of them only as long as for one.
         """
         if patch.opening is None:
             return  # it has no relays
-        plans = self._plans.update(patch, alive, now_s)
-        offers = self._requester.offers_by_distance(patch, plans[0], origins=False)
-        _take_over_metadata(patch, plans, offers, self._untrusted(plans[0]), now_s)
+        data, meta = self._plans.update(patch, alive, now_s)
+        near, far = self._requester.offers_by_distance(patch, data, origins=False)
+        wait_s = _metadata_wait_s(data)
+        if data.active is not None and data.active.me in data.origin.nodes:
+            wait_s *= (OUTSIDER_RANK + 1) / (OUTSIDER_RANK + max(len(data.active.relays), 1))
+        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+        for _ in meta.take_over_stalled(blobs, far.meta, now_s, self._untrusted(data), wait_s=wait_s):
+            pass
 
     def _claim(self, patch: PatchState, ordinals: int, rank: int = 0) -> None:
         self._requester.broadcast_claim(Claim(patch.attempt, rank, ChunkSet(ordinals).ranges()))
@@ -140,16 +148,6 @@ class Failover:
         return True
 
 
-def _take_over_metadata(
-    patch: PatchState,
-    plans: tuple[DownloadPlan, DownloadPlan],
-    offers: tuple[ChunkSet, ChunkSet],
-    penalized: frozenset[bytes],
-    now_s: float,
-) -> None:
-    """Take over the metadata chunks of stalled relays. They are few, so no claim is sent."""
-    (data, meta), (near, far) = plans, offers
-    blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
-    wait_s = BLOB_PATIENCE_S + data.progress.max_transfer_s
-    for _ in meta.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=wait_s):
-        pass
+def _metadata_wait_s(data: DownloadPlan) -> float:
+    """Return how long each higher-ranked relay gets for a metadata chunk."""
+    return BLOB_PATIENCE_S + data.progress.max_transfer_s

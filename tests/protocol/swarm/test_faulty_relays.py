@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from msgspec import structs
 from support.swarm_world import Liar, World
 
 from patchswarm.protocol.swarm.effects import Send
@@ -108,3 +109,25 @@ def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_pat
     world.until(lambda: version.lists.keys() <= trainer.store.keys(), 10)
     assert trainer.store.keys() == version.lists.keys()
     assert not any(relay.store for relay in relays)
+
+
+@pytest.mark.parametrize(("site", "hosts"), [("a", 1), ("a", 24), ("b", 2), ("b", 24)])
+def test_a_trainer_node_soon_offers_its_chunks_however_many_relays_do_not_fetch_its_index(site, hosts):
+    world = World()
+    head, *others = world.fleet(**{site: hosts})
+    world.run(5)
+    version = world.draft(head, chunks=CHUNKS)
+    trainer = world.add("trainer", site)
+    world.run(5)
+    for name in ("opening", "transition"):
+        record = getattr(version, name)
+        own = structs.replace(record.parts[0], node=trainer.node, first=CHUNKS)
+        setattr(version, name, structs.replace(record, parts=(*record.parts, own)))
+    for node in others:
+        node.swarm.downloader.planner.unfollow(world.publisher.stream)
+    trainer.swarm.downloader.planner.seeding.add(world.publisher.stream)
+    trainer.store |= version.chunks
+    head.publish(version)
+    link = next(peer for node in others for peer in node.swarm.connected() if peer.node == trainer.node)
+    world.until(lambda: (offer := link.offers.advertised(version.attempt)) and offer.data >> CHUNKS == 0b11, 8)
+    assert not any(node.store for node in others)
