@@ -66,6 +66,7 @@ class FollowedStream:
     detour_tick: float = math.inf  # since when steps are awaited
     window: list[PatchState] = field(default_factory=list)  # what is being fetched of a long chain
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
+    passed_over: tuple[Transition, ...] = ()  # the chain to the latest version, while a stalled older one is planned
 
 
 class ChainPlanner:
@@ -214,6 +215,7 @@ class ChainPlanner:
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
         """Return the cheapest chain to the latest version, or a started one to `aim` if that has less left."""
+        following.passed_over = ()
         if following.partial:
             return self._chain_to(target, following)
         route = self._chain_to(target, following)
@@ -230,6 +232,8 @@ class ChainPlanner:
             started = self._chain_to(following.aim, following)
             left = self._bytes_left_of(started)  # 0 once it is complete; the latest version then comes next
             if started and self._has_begun(started) and 0 < left <= self._bytes_left_of(route):
+                if left >= _UNOBTAINABLE:
+                    following.passed_over = (route or ())[-_AHEAD:]
                 return started
         following.aim = target
         return route
@@ -468,10 +472,15 @@ class ChainPlanner:
         return manifest.size if manifest is not None else 0
 
     def wanted_metadata(self) -> list[PatchState]:
-        """Return the patches of which only the metadata is wanted, to compare a local base or to fetch blocks."""
+        """Return the patches of which only the metadata is wanted, as to compare a local base or to fetch blocks.
+
+        A chain that was passed over may lack offers only because its trainer nodes await its index from this node.
+        """
         for stream in self.seeding - self._unread.keys():
             self._unread[stream] = self._without_metadata(stream)
-        unread = (state for stream in self.seeding for state in self._unread[stream])
+        unread = [state for stream in self.seeding for state in self._unread[stream]]
+        passed_over = (patch.attempt for each in self.following.values() for patch in each.passed_over)
+        unread += [self._patches[attempt] for attempt in passed_over if attempt in self._patches]
         return [state for state in unread if state.missing_meta() and self._patches.get(state.attempt) is state] + [
             state
             for following in self.following.values()

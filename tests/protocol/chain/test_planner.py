@@ -175,3 +175,23 @@ def test_a_seeding_node_fetches_the_metadata_of_its_patches_a_few_at_a_time(worl
     world.run(10)
     assert seeder.store.keys() == {name for each in versions[held - fetched : held] for name in each.lists}
     assert max(counts) <= 32
+
+
+def test_a_host_with_part_of_a_lost_step_fetches_the_metadata_of_a_successor_that_nobody_offers_yet(world):
+    head, host = world.fleet(a=1)
+    first = world.publish(head)
+    world.until(lambda: host.has(first))
+    lost = world.draft(head, chunks=2)
+    successor = world.draft(head, number=3, chunks=8)
+    head.store |= lost.lists | dict([next(iter(lost.chunks.items()))])
+    head.swarm.downloader.planner.unfollow(world.publisher.stream)
+    head.say([*lost.begin(), *lost.end()])
+    world.run(3)
+    head.store |= successor.lists
+    head.say(successor.end())
+    world.until(lambda: successor.lists.keys() <= host.store.keys(), 1)
+    assert host.swarm.downloader.planner.following[world.publisher.stream].route == (lost.transition,)
+    head.store |= successor.chunks
+    for name in successor.chunks:
+        head.swarm.downloader.stored(name, world.now_s)
+    world.until(lambda: host.has(successor), 3)
