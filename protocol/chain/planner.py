@@ -66,7 +66,7 @@ class FollowedStream:
     detour_tick: float = math.inf  # since when steps are awaited
     window: list[PatchState] = field(default_factory=list)  # what is being fetched of a long chain
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
-    passed_over: tuple[Transition, ...] = ()  # the chain to the latest version, while a stalled older one is planned
+    passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
 
 
 class ChainPlanner:
@@ -232,8 +232,8 @@ class ChainPlanner:
             started = self._chain_to(following.aim, following)
             left = self._bytes_left_of(started)  # 0 once it is complete; the latest version then comes next
             if started and self._has_begun(started) and 0 < left <= self._bytes_left_of(route):
-                if left >= _UNOBTAINABLE:
-                    following.passed_over = (route or ())[-_AHEAD:]
+                if left >= _UNOBTAINABLE and not following.metadata_first:  # a base's comparison would wait for them
+                    following.passed_over = tuple(each for each in (route or ())[-_AHEAD:] if each not in started)
                 return started
         following.aim = target
         return route
@@ -472,7 +472,7 @@ class ChainPlanner:
         return manifest.size if manifest is not None else 0
 
     def wanted_metadata(self) -> list[PatchState]:
-        """Return the patches of which only the metadata is wanted, as to compare a local base or to fetch blocks.
+        """Return the patches of which only the metadata is wanted, for example to compare a local base.
 
         A chain that was passed over may lack offers only because its trainer nodes await its index from this node.
         """

@@ -190,8 +190,14 @@ def test_a_host_with_part_of_a_lost_step_fetches_the_metadata_of_a_successor_tha
     head.store |= successor.lists
     head.say(successor.end())
     world.until(lambda: successor.lists.keys() <= host.store.keys(), 1)
-    assert host.swarm.downloader.planner.following[world.publisher.stream].route == (lost.transition,)
+    planner, stream = host.swarm.downloader.planner, world.publisher.stream
+    following = planner.following[stream]
+    assert (following.route, following.passed_over) == ((lost.transition,), (successor.transition,))
+    planner.hold(stream, following.held, metadata_first=True)
+    assert not following.passed_over, "a local base is compared without waiting for it"
+    planner.hold(stream, following.held, metadata_first=False)
     head.store |= successor.chunks
     for name in successor.chunks:
         head.swarm.downloader.stored(name, world.now_s)
     world.until(lambda: host.has(successor), 3)
+    assert not following.passed_over
