@@ -60,20 +60,20 @@ class Failover:
         for _ in meta.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=_metadata_wait_s(data)):
             pass
 
-    def take_over_stalled_metadata(self, patch: PatchState, alive: frozenset[bytes], now_s: float) -> None:
+    def take_over_stalled_metadata(self, state: PatchState, alive: frozenset[bytes], now_s: float) -> None:
         """Do the same for a patch of which only the metadata is wanted, and which its relays may never want.
 
         A trainer node offers its chunks only once it has their index, and the relays may be waiting for that offer.
         So it waits for all of them only as long as for one.
         """
-        if patch.opening is None:
+        if state.opening is None:
             return  # it has no relays
-        data, meta = self._plans.update(patch, alive, now_s)
-        near, far = self._requester.offers_by_distance(patch, data, origins=False)
+        data, meta = self._plans.update(state, alive, now_s)
+        near, far = self._requester.offers_by_distance(state, data, origins=False)
         wait_s = _metadata_wait_s(data)
         if data.active is not None and data.active.me in data.origin.nodes:
             wait_s *= (OUTSIDER_RANK + 1) / (OUTSIDER_RANK + max(len(data.active.relays), 1))
-        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+        blobs = state.missing_meta() & ~state.asked.meta & ~near.meta
         for _ in meta.take_over_stalled(blobs, far.meta, now_s, self._untrusted(data), wait_s=wait_s):
             pass
 
