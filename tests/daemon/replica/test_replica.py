@@ -192,9 +192,10 @@ async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head
     await travels(head, member, root, 0)
     for each in (head, member):
         await twin_made(each, 1)
-        for path in (each.config.storage.slot_dir / STREAM).glob(removed):
-            shutil.rmtree(path)
         of = each.node.replicas[STREAM]
+        async with of.building_lock:  # a build that is still running would add files meanwhile
+            for path in (each.config.storage.slot_dir / STREAM).glob(removed):
+                shutil.rmtree(path)
         await until(lambda of=of: of.failures.last is not None and "was removed" in of.failures.last.detail)
         slot = await each.committed(STREAM, 1)
         assert read_tree(slot.path) == model(1, 0)
