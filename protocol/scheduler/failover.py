@@ -55,10 +55,7 @@ class Failover:
         if taken:
             self._claim(patch, bits_of(taken))
             self._penalize(data.health.take_failed(), now_s)
-        # Metadata chunks are few, so they are taken over without a claim.
-        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
-        for _ in meta.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=_metadata_wait_s(data)):
-            pass
+        _take_over_metadata(patch, meta, (near, far), penalized, _metadata_wait_s(data), now_s)
 
     def take_over_stalled_metadata(self, state: PatchState, alive: frozenset[bytes], now_s: float) -> None:
         """Do the same for a patch of which only the metadata is wanted, and which its relays may never want.
@@ -69,13 +66,11 @@ class Failover:
         if state.opening is None:
             return  # it has no relays
         data, meta = self._plans.update(state, alive, now_s)
-        near, far = self._requester.offers_by_distance(state, data, origins=False)
+        offers = self._requester.offers_by_distance(state, data, origins=False)
         wait_s = _metadata_wait_s(data)
         if data.active is not None and data.active.me in data.origin.nodes:
             wait_s *= (OUTSIDER_RANK + 1) / (OUTSIDER_RANK + max(len(data.active.relays), 1))
-        blobs = state.missing_meta() & ~state.asked.meta & ~near.meta
-        for _ in meta.take_over_stalled(blobs, far.meta, now_s, self._untrusted(data), wait_s=wait_s):
-            pass
+        _take_over_metadata(state, meta, offers, self._untrusted(data), wait_s, now_s)
 
     def _claim(self, patch: PatchState, ordinals: int, rank: int = 0) -> None:
         self._requester.broadcast_claim(Claim(patch.attempt, rank, ChunkSet(ordinals).ranges()))
@@ -151,3 +146,18 @@ class Failover:
 def _metadata_wait_s(data: DownloadPlan) -> float:
     """Return how long each higher-ranked relay gets for a metadata chunk."""
     return BLOB_PATIENCE_S + data.progress.max_transfer_s
+
+
+def _take_over_metadata(
+    patch: PatchState,
+    plan: DownloadPlan,
+    offers: tuple[ChunkSet, ChunkSet],
+    penalized: frozenset[bytes],
+    wait_s: float,
+    now_s: float,
+) -> None:
+    """Take over the metadata chunks of stalled relays. They are few, so no claim is sent."""
+    near, far = offers
+    blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+    for _ in plan.take_over_stalled(blobs, far.meta, now_s, penalized, wait_s=wait_s):
+        pass
