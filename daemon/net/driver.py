@@ -96,6 +96,11 @@ class SwarmDriver:
         self.swarm = Swarm(settings, store.has, random.Random(secrets.randbits(64)))  # noqa: S311
         self.view = View(self.swarm)
         self.node = identity.node_id
+        self.identity = identity
+        self.wants_snapshot: set[str] = set()
+        """The streams whose mirror cannot reach the latest version with the chunks that the fleet still has."""
+        self.signed_before: dict[str, tuple[int, int]] = {}
+        """By stream, the last (epoch, version) that the mirror knows to have been signed, even if it lacks it."""
         self.peers = Peers(self.swarm, config, store, self._run_effects, self._spawn, local, self._on_renewal)
         self._store = store
         self._catalog = catalog
