@@ -9,7 +9,7 @@ from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
 from served_host import until
 from sharded_trainer import ShardedTrainer, flip_bit
-from support.released import FOURTH, RELEASES, released_command
+from support.released import FIFTH, FOURTH, RELEASES, released_command
 
 pytestmark = [
     pytest.mark.extended,
@@ -33,7 +33,7 @@ def test_hosts_of_every_release_follow_through_the_events_of_a_week(root):
 
     def host(release=None):
         program = released_command(release) if release else CURRENT
-        return add(program, "eu-west/b", head.invite(), *ON_DEMAND * (release in (None, FOURTH)))
+        return add(program, "eu-west/b", head.invite(), *ON_DEMAND * (release in (None, FOURTH, FIFTH)))
 
     def follow(result, *others):
         assert result.version == 1 or result.patch_bytes < 0.02 * result.full_bytes

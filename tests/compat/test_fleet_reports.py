@@ -3,7 +3,7 @@
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
-from support.released import FOURTH, RELEASES, THIRD, released_command
+from support.released import FIFTH, FOURTH, RELEASES, THIRD, released_command
 
 from patchswarm import __version__
 from patchswarm.daemon.client.errors import BarrierTimeoutError
@@ -44,7 +44,8 @@ def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(root, tmp
         client.wait("qwen", 1, 120)
         client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=120)
         found = {each.site: each.release for each in client.fleet("qwen").hosts}
-        assert found == {"region/a": __version__, "region/b": __version__, "region/head": "older"}
+        named = "0.4.0" if release == FIFTH else "older"
+        assert found == {"region/a": __version__, "region/b": __version__, "region/head": named}
         assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2
         if release in {THIRD, FOURTH}:  # the earlier ones do not list the fleet
             assert {each.release for each in fleet.head.client.fleet("qwen").hosts} == {None}

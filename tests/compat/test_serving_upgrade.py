@@ -22,7 +22,7 @@ from daemon.conftest import WAIT_S, Fleet
 from daemon.mirror.test_end_to_end import said
 from local_fleet import Node, clean_environment, free_port
 from support.plain_job import job
-from support.released import FOURTH, THIRD, released_command, released_python
+from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
 
 from patchswarm import AsyncClient
 
@@ -217,6 +217,7 @@ def fleet(root, request, release):
         pytest.param(THIRD, HEAD_FIRST, id="0.2.0, head first"),
         pytest.param(FOURTH, HEAD_LAST, id="0.3.0, head last"),
         pytest.param(FOURTH, HEAD_FIRST, id="0.3.0, head first", marks=pytest.mark.slow),
+        pytest.param(FIFTH, HEAD_LAST, id="0.4.0, head last"),
     ],
 )
 async def test_generation_and_control_calls_work_throughout_a_rolling_upgrade(fleet, root, tmp_path, release, order):

@@ -10,7 +10,7 @@ from daemon.conftest import WAIT_S, Fleet
 from daemon.mirror.test_end_to_end import said
 from daemon.sharded.conftest import Cluster, tensors
 from support.plain_job import job
-from support.released import FOURTH, SECOND, THIRD, released_command, released_python
+from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -28,7 +28,7 @@ def check(host, version, folder):
         assert tensors(lease.path) == tensors(folder) != {}
 
 
-@pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow), FOURTH])
+@pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH])
 @pytest.mark.parametrize("order", [("trainer", "head"), pytest.param(("head", "trainer"), marks=pytest.mark.slow)])
 def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(root, tmp_path, order, release):
     released, steps = released_command(release), checkpoints(tmp_path)

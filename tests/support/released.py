@@ -10,7 +10,7 @@ from functools import cache
 import pytest
 from releases import UnknownCommitError, python_of
 
-FIRST, SECOND, THIRD, FOURTH = RELEASES = ("b788435", "907d539", "636e4a4", "4759acf")
+FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808")
 
 
 @cache
