@@ -2,65 +2,92 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from collections.abc import Set as AbstractSet
+import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
-from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.gossip.state import Gossip
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
+from ...protocol.swarm.holdings import encoded_by
+from ...protocol.wire.reports import Order
 from ...storage.pins import list_pins
 from ...storage.shares.baseline import Baseline
+from ..config.schema import Node
+from ..net import copy_query
+from ..net.dial_policy import DialPolicy
+from ..pki.identity import Identity
 from .inventory import StateInventory
+
+_ASKED: Final = 16
+"""So many members are asked besides the seeds. Each answers for its own peers too."""
 
 
 @dataclass(frozen=True)
 class Copies:
-    """What `node` knows of the cluster's copies.
-
-    `online` are the nodes that are running. `mirrored` holds, by stream, the publish IDs that the mirror has in full.
-    """
+    """What `node` stores. `committed` has the newest version that it has committed in each stream."""
 
     gossip: Gossip
     node: bytes
     inventory: StateInventory
-    online: AbstractSet[bytes]
-    mirrored: Mapping[str, AbstractSet[bytes]]
+    committed: Mapping[str, Order]
 
-    def only_here(self, stream: str, committed: tuple[int, int] | None) -> str:
+    def only_here(self, stream: str, elsewhere: Order | None) -> str:
         """Say what of a stream may exist on this node alone, and what to do about it; "" if nothing does.
 
-        `committed` is the newest (epoch, version) that the node has committed. A version is not missed once a newer
-        one is safe, unless it is pinned.
+        `elsewhere` is the newest version that can be made without this node. An older one is not missed, unless it is
+        pinned.
         """
-        deleted, latest = self.gossip.deleted.get(stream, -1), self.gossip.head(stream)
+        deleted = self.gossip.deleted.get(stream, -1)
         pending = Baseline(folder := self.inventory.home / "shares" / stream, folder).pending
         if pending.attempt and self._is_undecided(stream, pending.attempt, pending.parent):
             return f"this node has a part of a publish to {stream} and has not heard how it ended; check on the head"
-        makers = self._makers(stream)
-        if latest is not None and (self.node in makers or latest.attempt == pending.attempt):
-            order, what = (latest.epoch, latest.version), "a part of version" if len(latest.parts) > 1 else "version"
-        elif committed is not None and committed[0] > deleted and self.inventory.of_stream(stream):
-            order, what = committed, "version"
-        else:
-            order = None
-        if order and not (
-            any(held >= order for held in self._held_elsewhere(stream))
-            or self._is_mirrored(stream)
-            or (makers and all(self._still_seeds(node, stream) for node in makers))
-        ):
+        sealed = [
+            (each.epoch, each.version) for each in self.gossip.manifests.values() if each.attempt == pending.attempt
+        ]
+        own = dict.fromkeys((*encoded_by(self.gossip, stream, self.node), *sealed), "a part of version")
+        if (committed := self.committed.get(stream)) and committed[0] > deleted and self.inventory.of_stream(stream):
+            own[committed] = "version"
+        if own and (newest := max(own)) > (elsewhere or (-1, -1)):
             return (
-                f"this node may have the only copy of {what} {order[1]} of {stream}; "
-                "keep its daemon running until another host or the mirror has that version"
+                f"this node may have the only copy of {own[newest]} {newest[1]} of {stream}; "
+                "keep its daemon running until another online node or the mirror has that version"
             )
         for pin in sorted(list_pins(self.inventory.home / "pins", stream), key=lambda pin: pin.version):
-            if pin.epoch > deleted and (pin.epoch, pin.version) not in self._held_elsewhere(stream):
+            if pin.epoch > deleted and (pin.epoch, pin.version) != elsewhere:
                 return (
                     f"the pin of version {pin.version} of {stream} may be its only copy; "
                     "pin it on another node if you need it, then unpin it here"
                 )
         return ""
+
+    async def unconfirmed(self, own: Identity, config: Node, known: Mapping[str, Order | None]) -> str:
+        """Do `only_here` for the streams in `known`, and ask running members where that version is not enough."""
+        causes = {stream: cause for stream, order in known.items() if (cause := self.only_here(stream, order))}
+        if not causes:
+            return ""
+        policy = DialPolicy(config)
+        async with asyncio.TaskGroup() as tasks:
+            questions = [
+                tasks.create_task(copy_query.ask(own, policy, self.gossip, address, [*causes]))
+                for address in self._addresses(config)
+            ]
+            best = {stream: known[stream] or (-1, -1) for stream in causes}
+            for answer in asyncio.as_completed(questions):
+                best |= {stream: max(best[stream], order) for stream, order in (await answer).items() if order}
+                if not (causes := {each: cause for each in causes if (cause := self.only_here(each, best[each]))}):
+                    break
+            for question in questions:
+                question.cancel()
+        return min(causes.values(), default="")
+
+    def _addresses(self, config: Node) -> list[str]:
+        """Return the seeds, and the addresses of the heads and of the members that were heard last."""
+        heads = {patch.parts[0].node for patch in self.gossip.transitions.values()}
+        others = {node: each for node, each in self.gossip.nodes.items() if node != self.node and each.addresses}
+        asked = sorted(others, key=lambda node: (node not in heads, others[node].stopped, -others[node].serial))[
+            :_ASKED
+        ]
+        return list(dict.fromkeys((*config.seeds, *(address for node in asked for address in others[node].addresses))))
 
     def _is_undecided(self, stream: str, attempt: bytes, parent: bytes) -> bool:
         """Return whether a sealed part may belong to a version that gossip has yet to bring."""
@@ -68,25 +95,3 @@ class Copies:
             return False
         latest = self.gossip.head_digest(stream) or b""
         return parent == latest or bool(parent and parent not in self.gossip.manifests)
-
-    def _makers(self, stream: str) -> set[bytes]:
-        """Return the origins of the patches that lead to the latest version."""
-        routes, latest = self.gossip.routes(stream), self.gossip.head_digest(stream) or b""
-        chain = bootstrap_chain(routes, latest) or [each for each in routes if each.target == latest]
-        return {part.node for patch in chain for part in patch.parts}
-
-    def _held_elsewhere(self, stream: str) -> Iterable[tuple[int, int]]:
-        records = (record for node, record in self.gossip.nodes.items() if node != self.node and node in self.online)
-        return ((each.epoch, each.version) for record in records for each in record.all_heads if each.stream == stream)
-
-    def _is_mirrored(self, stream: str) -> bool:
-        patches = [each for each in self.gossip.routes(stream) if each.attempt in self.mirrored.get(stream, ())]
-        latest = self.gossip.head_digest(stream)
-        return latest is not None and plan_route(frozenset(), latest, patches, size_of) is not None
-
-    def _still_seeds(self, origin: bytes, stream: str) -> bool:
-        """Return whether another origin keeps what it made. It may be offline, and its record may trail its version."""
-        record = self.gossip.nodes.get(origin)
-        if origin == self.node or record is None or record.unlisted:
-            return False
-        return stream in record.seeding or any(each.stream == stream for each in record.all_heads)

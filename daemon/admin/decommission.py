@@ -12,10 +12,12 @@ import select
 import signal
 import socket
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.reports import Order
 from ...storage.ram_folder import RamFolder
 from ...storage.slots.disk.root import HOME_KEY, home_of
 from ..client.client import Client
@@ -38,19 +40,15 @@ def check(home: Home, *, force: bool) -> None:
     """Raise RefusedError, unless `force` is set, if leaving would destroy a cluster key or weights that are needed."""
     home.check()
     own = Identity.load(home)
-    if force:
-        return
-    _check_keys_and_leases(home, own)
-    config = Config.load(home)
-    causes = _reported_only_copies(own, config)
-    _refuse(_stored_only_copies(home, own, config) if causes is None else causes)
+    if not force:
+        config = Config.load(home)
+        _check(home, own, config, _mirrored(own, config))
 
 
 def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
     """Leave the cluster. Returns the node ID and whether a peer was told. Raises DaemonError or OSError."""
     own, config = Identity.load(home), Config.load(home)
-    # A running daemon knows more than its catalog, such as what the mirror holds. Its answer settles these.
-    settled = set() if force else _stored_only_copies(home, own, config)
+    mirrored = {} if force else _mirrored(own, config)
     check(home, force=force)
     try:
         with home.lock():
@@ -58,47 +56,37 @@ def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
     except InUseError:
         _stop_daemon(config.local.socket)
     with home.lock():
-        if not force:  # a lease or a version may have arrived while the daemon stopped
-            _check_keys_and_leases(home, own)
-            _refuse(_stored_only_copies(home, own, config) - settled)
+        # A lease or a version may have arrived meanwhile. And only now does no other leaving node count on this one.
+        if not force:
+            _check(home, own, config, mirrored)
         announced = asyncio.run(announce_left(home, own, config))
         _delete_state(home, own, config)
     return own.node_id, announced
 
 
-def _check_keys_and_leases(home: Home, own: Identity) -> None:
+def _check(home: Home, own: Identity, config: Config, mirrored: Mapping[str, Order | None]) -> None:
     if own.ca_key or own.publisher_key:
         key = "the CA's key" if own.ca_key else "a publisher key"
         raise RefusedError(f"leaving would delete {key}; run 'patchswarm backup' first, then pass --force")
     leased = query(home, "SELECT DISTINCT stream FROM leases WHERE expires_at > ?", time.time())
     if streams := sorted(stream for (stream,) in leased):
         raise RefusedError(f"a lease is held on {', '.join(streams)}; stop the engine first, or pass --force")
-
-
-def _refuse(only_copies: set[str]) -> None:
-    if only_copies:
-        raise RefusedError(f"{min(only_copies)}, or pass --force")
-
-
-def _reported_only_copies(own: Identity, config: Config) -> set[str] | None:
-    """Ask this home's daemon what exists only here. Return None if it is not running, or is too old to say."""
-    client = Client(config.local.socket)
-    try:
-        if client.node().node != own.node_id.hex():
-            return None
-        causes = [each.only_copy for each in client.cluster_streams().streams]
-    except LocalError:
-        return None
-    return None if None in causes else set(filter(None, causes))
-
-
-def _stored_only_copies(home: Home, own: Identity, config: Config) -> set[str]:
-    """Say what exists only here, according to what the daemon last heard."""
     gossip = read_gossip(own, home, ObjectKind.HEADER, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
-    online = {node for node, record in gossip.nodes.items() if not record.stopped}
-    copies = Copies(gossip, own.node_id, StateInventory(home.root, config.storage.slot_dir), online, {})
     marks = {row[0]: row[1:] for row in query(home, "SELECT stream, epoch, version FROM marks")}
-    return {copies.only_here(stream, marks.get(stream)) for stream in gossip.streams} - {""}
+    copies = Copies(gossip, own.node_id, StateInventory(home.root, config.storage.slot_dir), marks)
+    if cause := asyncio.run(
+        copies.unconfirmed(own, config.node, {each: mirrored.get(each) for each in gossip.streams})
+    ):
+        raise RefusedError(f"{cause}, or pass --force")
+
+
+def _mirrored(own: Identity, config: Config) -> dict[str, Order | None]:
+    """Ask this home's daemon, if it is running, for each stream's newest version in the mirror."""
+    client = Client(config.local.socket)
+    with contextlib.suppress(LocalError):
+        if client.node().node == own.node_id.hex():
+            return {each.stream: each.mirrored for each in client.cluster_streams().streams}
+    return {}
 
 
 def _stop_daemon(path: Path) -> None:

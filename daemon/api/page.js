@@ -95,6 +95,10 @@ function assess(host) {
   return result(3, "good", host.source === "record" ? "committed, engine unknown" : "committed, no gateway");
 }
 
+function survivor(title, number, note) {
+  return number === null ? fact(title, "nothing", "bad", note) : fact(title, version(number), "", note);
+}
+
 function showSummary(fleet, status, hosts) {
   const online = hosts.filter(host => host.online);
   const engines = online.filter(host => host.role !== "worker");
@@ -112,6 +116,10 @@ function showSummary(fleet, status, hosts) {
     share("Hosts that committed it", online, host => host.lag === 0, "need no further download"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
     fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
+    ...(status.durability ? [
+      survivor("Survives one loss", status.durability.after_one_loss, "of any one machine"),
+      survivor("Survives without hosts", status.durability.after_hosts_lost, "on the head or in the mirror"),
+    ] : []),
   ]);
   document.title = `${fleet.stream} ${version(fleet.latest)} · patchswarm`;
 }

@@ -108,6 +108,8 @@ class ClusterStream(msgspec.Struct, frozen=True, kw_only=True):
     deleted: bool
     only_copy: str | None = None
     """What of it may exist on this node alone; "" if nothing does, and null if the daemon is too old to say."""
+    mirrored: tuple[int, int] | None = None
+    """The newest (epoch, version) that the mirror alone gives, as far as this node has read it."""
 
 
 class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,6 +219,16 @@ class StreamFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The configured limit on a delta's size, or 0."""
 
 
+class Durability(msgspec.Struct, frozen=True, kw_only=True):
+    """The newest version that can be made from the head, its connected peers and the mirror. Null means none."""
+
+    available: int | None
+    after_one_loss: int | None
+    """After the loss of any one machine with its disk."""
+    after_hosts_lost: int | None
+    """After the loss of all rollout hosts and trainer nodes."""
+
+
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One stream as this node sees it."""
 
@@ -240,6 +252,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The latest findings of wrong bytes that readers may have got. Null if the daemon is too old to say."""
     files: StreamFiles | None = None
     """The state of the slot if this node rebuilds on demand, and otherwise null."""
+    durability: Durability | None = None
+    """What would survive the loss of machines. Only the head says it, once the stream has a version."""
 
 
 class StreamList(msgspec.Struct, frozen=True):

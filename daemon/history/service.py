@@ -26,7 +26,6 @@ from ..publish.rollback import RollbackStep
 from ..replica.copies import Copy
 from ..replica.replica import Replica
 from ..runtime.threads import finish
-from ..sharded.hand_off import reachable_version
 from .checkout import CheckoutBuilder, local_copies
 
 _log: Final = structlog.get_logger(__name__)
@@ -115,7 +114,7 @@ class History:
         try:
             async with publisher.reserve(wanted.stream) as reserved:
                 step = RollbackStep(context, reserved, replica.reader, wanted.manifest, copies)
-                return await step.publish(label, reachable_version(context.driver.swarm, wanted.stream))
+                return await step.publish(label)
         except NotRetainedError as error:
             _log.warning("the rollback needs a copy of the model on this node", stream=wanted.stream, reason=str(error))
             return None

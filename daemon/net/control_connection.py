@@ -62,6 +62,8 @@ class Handshaker:
         """Runs a tunnel that the member with this key dialed."""
         self.accept_trainer: Callable[[bytes, Streams], Awaitable[None]] | None = None
         """On a head, answers the member with this key, which wants to publish."""
+        self.accept_query: Callable[[bytes, Streams], Awaitable[None]] | None = None
+        """Answers the member with this key, which wants to delete its copies."""
         self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
@@ -111,6 +113,8 @@ class Handshaker:
                 await self.accept_tunnel(key, (reader, writer))
             case tls.PublishEnd(key) if self.accept_trainer is not None:
                 await self.accept_trainer(key, (reader, writer))
+            case tls.CopiesEnd(key) if self.accept_query is not None:
+                await self.accept_query(key, (reader, writer))
             case refused:
                 _log.debug("connection refused", reason=refused.why if isinstance(refused, tls.Refused) else "unserved")
                 writer.transport.abort()

@@ -49,6 +49,7 @@ from ..pki.known_peers import stored_peers
 from ..pki.renewal import CertificateRenewal
 from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
 from .control_connection import Handshaker
+from .copy_query import CopyQueries
 from .data.chunk_io import Kept
 from .data.receiver import ChunkStored
 from .dial_policy import DialPolicy
@@ -130,6 +131,7 @@ class SwarmDriver:
         self.handshaker = Handshaker(
             self.swarm, issuer, client_tls, DialPolicy(config.node), self.peers.run_peer, self._dial_failed
         )
+        self.handshaker.accept_query = CopyQueries(self.swarm, store).answer
         self._gossip_store = GossipStore(catalog)
         self._wake = asyncio.Event()
         self._wakes_s = 0.0  # the core's next scheduled tick
@@ -179,7 +181,8 @@ class SwarmDriver:
                 self.swarm.publish(kind, data, self._now())
             except ProtocolError as error:
                 _log.warning("catalog holds an object that does not verify", kind=kind.name, reason=str(error))
-        self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
+        if not self.swarm.gossip.awaits_stream_record:  # a damaged catalog may have lost only that
+            self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
         for effect in self.swarm.effects():
             if not isinstance(effect, Persist | Forget):
                 self._run_effect(effect)
@@ -295,6 +298,11 @@ class SwarmDriver:
         In a large fleet, updates are delayed and batched.
         """
         self._record.set_head(head, slot)
+        self._announce_soon()
+
+    def drop_head(self, stream: str) -> None:
+        """Stop advertising a version whose bytes are gone, so that no other node counts on this copy."""
+        self._record.drop_head(stream)
         self._announce_soon()
 
     def set_joining(self, stream: str, partial: Head | None, *, needs_one_band: bool = False) -> None:

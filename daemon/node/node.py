@@ -50,7 +50,6 @@ from ..net.listener import bind
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.publish_right import PublishRight
-from ..publish.baseline import BaselinePlacement
 from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
@@ -78,6 +77,7 @@ from ..service.tensors.remote_trainers import RemoteTrainers
 from ..service.tensors.server import TensorServer
 from ..service.tensors.sharded_session import ShardedSessions
 from ..sharded.trainer_node import TrainerNode
+from ..telemetry.durability import DurabilityCollector
 from ..telemetry.fleet_metrics import FleetCollector
 from ..telemetry.metrics import Metrics
 from ..telemetry.recorder import TimelineRecorder
@@ -181,12 +181,9 @@ class Node:
         self._anchors: dict[str, Snapshots] = {}
         is_default = slot_dir.path == chunks.parent / Storage().slot_dir and not slot_dir.in_memory
         may_use_ram = is_default and config.storage.baseline != "slot_dir"
-        baselines = BaselinePlacement(
-            self.driver,
-            may_use_ram=may_use_ram and config.storage.baseline == "auto",
-            is_on_disk=not slot_dir.in_memory,
+        self.publisher = Publisher(
+            identity, context, self.replica, self._make_way, self._before_publish, self._anchors.get
         )
-        self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish, baselines)
         relay = BlockRelay(
             BlockReader(self.replicas).read, self.replicas, self.driver, config.storage.memory_limit // 4
         )
@@ -215,6 +212,7 @@ class Node:
         lives = Timelines(observe, quiet=bool(right and right.job))  # under `train`, the log is the trainer's too
         hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
         metrics.add(FleetCollector(hosts.owned))
+        metrics.add(DurabilityCollector(self.driver.swarm, self.publisher.owns))
         self._witness = TimelineRecorder(self.driver, lives)
         self.service = NodeService(
             self.driver,
@@ -244,6 +242,7 @@ class Node:
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self._trainer.may_use_ram = may_use_ram
+        retention.unsigned = self._trainer.pending_chunks
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
         remote_head = None
         if right:
@@ -339,6 +338,7 @@ class Node:
         slots.on_demand = self.driver.on_demand
         if self._is_head and storage.baseline != "standby":
             slots.prefer_one()
+        slots.is_only_copy = self.publisher.is_head_of(stream)  # until its chain has been counted
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None
@@ -377,6 +377,7 @@ class Node:
                 options,
                 partial(self.publisher.holds_back, stream),
                 partial(self._space.reserve, self._chunks, what=f"a snapshot of {stream}"),
+                self._chores,
             )
             self._anchors[stream] = anchors
             upkeep.bases = Bases(self._context, made, options).copies
@@ -457,22 +458,31 @@ class Node:
             self.replicas[stream].failures.report(what)
 
     def _remove_soon(self, dropped: Dropped) -> None:
-        work = asyncio.to_thread(self._remove, dropped)
+        async def remove() -> None:
+            removed, inventory = await asyncio.to_thread(self._remove, dropped), self.driver.swarm.downloader.inventory
+            for stream in {stream for name in removed for stream in inventory.streams_of(name)}:
+                self.driver.rescan(stream)  # a new record named a chunk just as it was deleted
+
+        work = remove()
         try:
             self._tasks.create_task(work)
         except RuntimeError:  # the node is stopping, in the middle of a publish: no task is begun any more
             work.close()
             self._remove(dropped)
 
-    def _remove(self, dropped: Dropped) -> None:
+    def _remove(self, dropped: Dropped) -> list[bytes]:
+        """Delete and return the chunks that no patch has named since they were dropped."""
         listed: list[bytes] = []
         for index in dropped.indexes:
             with contextlib.suppress(StorageError, SealError, OSError):  # usually it was never downloaded
                 listed += [name for name, _ in index_entries(read_blob(self._store, index))]
-        is_shared = self.driver.swarm.downloader.inventory.is_named
+        removed = []
         with going_on("chunks not deleted"):
-            for name in (*(each for each in listed if self._store.has(each) and not is_shared(each)), *dropped.names):
-                self._store.remove(name)
+            for name in (*filter(self._store.has, listed), *dropped.names):
+                if not self.driver.swarm.downloader.inventory.is_named(name):
+                    removed.append(name)
+                    self._store.remove(name)
+        return removed
 
     def follow(self, stream: str) -> None:
         """Start a stream's replica if the node follows it. A failure is reported and retried."""

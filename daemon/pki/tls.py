@@ -27,6 +27,7 @@ ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"
 ALPN_TUNNEL: Final = "patchswarm-tunnel/1"
 ALPN_PUBLISH: Final = "patchswarm-publish/1"
+ALPN_COPIES: Final = "patchswarm-copies/1"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -53,6 +54,21 @@ class PublishEnd:
 
 
 @dataclass(frozen=True)
+class CopiesEnd:
+    """Like `Member`, on a connection that asks which versions would remain without that member."""
+
+    node_key: bytes
+
+
+_ENDS: Final[dict[str, type[Member | TunnelEnd | PublishEnd | CopiesEnd]]] = {
+    ALPN: Member,
+    ALPN_TUNNEL: TunnelEnd,
+    ALPN_PUBLISH: PublishEnd,
+    ALPN_COPIES: CopiesEnd,
+}
+
+
+@dataclass(frozen=True)
 class Joiner:
     """The other side is unauthenticated, so the connection may be used only for enrollment."""
 
@@ -69,7 +85,7 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
-    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL, ALPN_PUBLISH])
+    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL, ALPN_PUBLISH, ALPN_COPIES])
     context.num_tickets = 0  # no resumption: every connection proves its key afresh
     return context
 
@@ -94,17 +110,15 @@ def joiner_context(authority_der: bytes | None) -> ssl.SSLContext:
     return context
 
 
-def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | PublishEnd | Joiner | Refused:
+def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | PublishEnd | CopiesEnd | Joiner | Refused:
     """Decide what an accepted connection may be used for, after its handshake."""
     protocol = tls.selected_alpn_protocol()
     if protocol == ALPN_JOIN:
         return Joiner()
-    if protocol not in {ALPN, ALPN_TUNNEL, ALPN_PUBLISH}:
+    if protocol not in _ENDS:
         return Refused("unsupported ALPN protocol")
     try:
-        return (Member if protocol == ALPN else TunnelEnd if protocol == ALPN_TUNNEL else PublishEnd)(
-            peer_node_key(tls)
-        )
+        return _ENDS[protocol](peer_node_key(tls))
     except ValueError as error:
         return Refused(str(error))
 

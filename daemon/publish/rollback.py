@@ -11,7 +11,6 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -23,18 +22,17 @@ from ...protocol.codec.chunk import ChunkBuilder, EncodedChunk, Span, apply_chun
 from ...protocol.dtypes import BITS
 from ...protocol.scheduler.relay_assignment import assign_relays, newcomers
 from ...protocol.sharding.bootstrap_chain import hosted_versions
+from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS
-from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
+from ...protocol.wire.encryption import ChunkSealer
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, Placed, match_regions
 from ...protocol.wire.manifest import (
-    BlobRef,
     Manifest,
     ManifestPart,
     Opening,
     OpeningPart,
     Route,
     Transition,
-    TransitionPart,
 )
 from ...storage.catalog.database import Mark
 from ...storage.checkpoint.mapped_files import Bytes, RegionTable
@@ -129,17 +127,19 @@ class RollbackStep:
         self._copies = copies
         self._lock = threading.Lock()
         self._chunks: list[tuple[bytes, int]] = []
-        self._blobs: list[BlobRef] = []
+        self._announcer = Announcer(context, reserved.key)
         self._changed = 0
         self._is_committed = False
 
-    async def publish(self, label: str, source: bytes = b"") -> PublishResult:
-        """Make the version, as a step from `source` if hosts cannot reach the latest one.
+    async def publish(self, label: str) -> PublishResult:
+        """Make the version, as a step from the newest one that hosts can get. They cannot read this node's pins.
 
-        Raises NotRetainedError if either version cannot be read, and StorageError.
+        Raises NotRetainedError if there is none or either version cannot be read, and StorageError.
         """
         began_s, reader, stream = time.monotonic(), self._reader, self._reserved.stream
-        parent = await reader.patches.patch_to(source or self._latest)
+        if (source := Holdings.of(self._context.driver.swarm, stream).newest()) is None:
+            raise NotRetainedError("no connected node has a version from which a step could lead")
+        parent = await reader.patches.patch_to(source.target)
         epoch, hosted = self._reserved.open_stream(), hosted_versions(self._context.driver.swarm.presence, stream)
         if parent.epoch != epoch and parent.target not in hosted:
             raise NotRetainedError("the latest version is of an earlier epoch, and no host has it")
@@ -152,7 +152,7 @@ class RollbackStep:
             patch = await finish(self._commit(opening, original, new.digests, sums, label))
         finally:
             if not self._is_committed:
-                await finish(asyncio.to_thread(self._discard))
+                await finish(asyncio.to_thread(self._announcer.discard, dict(self._chunks)))
         elements = sum(8 * each.size // BITS[each.kind] for file in new.layout.files for each in file.regions)
         return PublishResult(
             stream=stream,
@@ -172,7 +172,7 @@ class RollbackStep:
     async def _opening(self, parent: Transition, epoch: int, layout: Layout) -> Opening:
         driver, stream, blob = self._context.driver, parent.stream, parent.parts[0].layout
         if blob.root != layout.root():
-            blob = await finish(asyncio.to_thread(self._keep_blob, layout.encode()))
+            blob = await finish(asyncio.to_thread(self._announcer.keep_blob, layout.encode()))
         nodes = driver.swarm.presence.assignable(stream)
         roster = assign_relays(nodes, driver.node, None, newcomers(nodes, stream, driver.node))
         part, version = OpeningPart(driver.node, secrets.token_bytes(32), 0, blob), self._reserved.version
@@ -208,19 +208,12 @@ class RollbackStep:
                 self._chunks.append((self._context.store.add(sealed), len(sealed)))
                 self._changed += chunk.changed
 
-    def _keep_blob(self, data: bytes, trailer: bytes = b"") -> BlobRef:
-        self._blobs.append(self._context.keep_blob(data, trailer=trailer))
-        return self._blobs[-1]
-
     async def _commit(
         self, opening: Opening, original: Transition, digests: bytes, sums: bytes, label: str
     ) -> Transition:
-        context, (own,), announcer = self._context, opening.parts, Announcer(self._context, self._reserved.key)
-        await asyncio.to_thread(context.store.sync, [name for name, _ in self._chunks])
-        table = await asyncio.to_thread(self._keep_blob, digests, sums)
-        index = await asyncio.to_thread(self._keep_blob, b"".join(INDEX_ENTRY.pack(*each) for each in self._chunks))
-        size_bytes = sum(size for _, size in self._chunks)
-        parts = (TransitionPart(own.node, own.key, 0, len(self._chunks), size_bytes, own.layout, table, index),)
+        context, (own,), announcer = self._context, opening.parts, self._announcer
+        table = await asyncio.to_thread(announcer.keep_blob, digests, sums)
+        parts = (await asyncio.to_thread(announcer.part, own, self._chunks, table),)
         version, roots = (opening.stream, opening.epoch, opening.version), (ManifestPart(own.layout.root, table.root),)
         manifest = Manifest(*version, self._latest, opening.attempt, label, opening.size, roots)
         ends = opening.source, announcer.digest(manifest)
@@ -229,11 +222,6 @@ class RollbackStep:
         await announcer.commit(manifest, [patch], persist, opening=opening)
         self._is_committed = True
         return patch
-
-    def _discard(self) -> None:
-        with suppress(StorageError, OSError):  # the caller reports the first error
-            for name, _ in (*self._chunks, *(each for blob in self._blobs for each in blob.chunks)):
-                self._context.store.remove(name)
 
 
 def _add(builder: ChunkBuilder, piece: _Piece, old: _Side, new: _Side) -> None:

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...protocol.errors import SealError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
-from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
+from ...protocol.wire.encryption import ChunkSealer
 from ...protocol.wire.manifest import (
     BlobRef,
     Manifest,
@@ -30,7 +30,6 @@ from ...protocol.wire.manifest import (
     OpeningPart,
     Route,
     Transition,
-    TransitionPart,
 )
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.checkpoint.match_keys import with_match_keys
@@ -38,6 +37,7 @@ from ...storage.checkpoint.reader import Source
 from ...storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
+    NoSpaceError,
     NotACheckpointError,
     NotRetainedError,
     SlotDamagedError,
@@ -102,6 +102,8 @@ class Draft:
     parent_sums: bytes = b""
     may_repair: bool = False
     """Whether the publish may end with RepairFirstError."""
+    max_patch_bytes: int | None = None
+    """A larger patch ends the publish with NoSpaceError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +162,6 @@ class VersionEncoder:
         self._digest_roots = {each.parts[0].digests.root for each in to_parent}
         self._old_peers = any(not record.revision for record in gossip.nodes.values())
         self._warnings: list[str] = []
-        self._lists: list[bytes] = []  # chunks of the lists that were made here
         self._diff: PatchEncoder | None = None
 
     async def run(self, *, register_only: bool) -> Published:
@@ -192,24 +193,12 @@ class VersionEncoder:
             ref = self._known.parts[0].layout
             if ref.root == source.layout.root() and all(self._context.store.check(name) for name, _ in ref.chunks):
                 return ref
-        return self._keep_list(source.layout.encode())
-
-    def _keep_list(self, data: bytes, trailer: bytes = b"") -> BlobRef:
-        ref = self._context.keep_blob(data, trailer=trailer)
-        self._lists += [name for name, _ in ref.chunks]
-        return ref
+        return self._announcer.keep_blob(source.layout.encode())
 
     async def _give_up(self) -> None:
         """Leave nothing of the attempt in the store. Peers drop what they have of it with the next opening."""
         self._context.driver.give_up(self._draft.attempt)
-        await finish(asyncio.to_thread(self._discard))
-
-    def _discard(self) -> None:
-        for name in [*self._lists, *(self._diff.names if self._diff else ())]:
-            try:
-                self._context.store.remove(name)
-            except OSError as error:
-                _log.warning("cannot remove a chunk of an aborted publish", chunk=short(name), reason=str(error))
+        await finish(asyncio.to_thread(self._announcer.discard, self._diff.names if self._diff else ()))
 
     # -- encoding -------------------------------------------------------------------------------------------
 
@@ -262,6 +251,8 @@ class VersionEncoder:
                 finally:
                     pages.close()
             await self._prefer_repair(found.distrusted)
+            if draft.max_patch_bytes is not None and sum(made.size for made in found.chunks) > draft.max_patch_bytes:
+                raise NoSpaceError("the step would leave the disk no room to rebuild the baseline after a reboot")
             if not self._draft.streamed:
                 self._announce(opening)
             pages.flush()
@@ -412,22 +403,12 @@ class VersionEncoder:
         return slot, transition
 
     def _describe(self, found: DiffResult, *, register_only: bool) -> tuple[Manifest, Transition]:
-        """Make the chunks and metadata blobs durable, and return the version's manifest and patch record."""
+        """Store the metadata blobs, and return the version's manifest and patch record."""
         draft, context = self._draft, self._context
         assert self._layout is not None
-        context.store.sync(made.name for made in found.chunks)
-        digests = self._keep_list(bytes(found.digests), found.sums)
-        index = self._keep_list(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
-        part = TransitionPart(
-            context.driver.node,
-            draft.key,
-            0,
-            len(found.chunks),
-            sum(made.size for made in found.chunks),
-            self._layout,
-            digests,
-            index,
-        )
+        digests = self._announcer.keep_blob(bytes(found.digests), found.sums)
+        own = OpeningPart(context.driver.node, draft.key, 0, self._layout)
+        part = self._announcer.part(own, [(made.name, made.size) for made in found.chunks], digests)
         roots = (ManifestPart(self._layout.root, digests.root),)
         manifest = Manifest(
             draft.stream, draft.epoch, draft.version, self._head, draft.attempt, draft.label, self._size, roots

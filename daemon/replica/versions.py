@@ -141,6 +141,8 @@ class HeldVersions:
     def lost(self) -> None:
         """Plan and fetch again, because a slot was lost."""
         self.advertise()
+        if self.newest() is None:
+            self._driver.drop_head(self._slots.stream)
         self._driver.rescan(self._slots.stream)
         self.notify()
 

@@ -68,6 +68,7 @@ from ..replica.schedule import BUSY_RETRY_S
 from ..replica.upkeep.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish
 from ..telemetry.alerts import Alerts
+from ..telemetry.durability import durability
 from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
@@ -172,6 +173,7 @@ class NodeService:
             head_age_s=self._watch.head_age_s(stream),
             doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
             files=stream_files(replica),
+            durability=durability(self._driver.swarm, stream) if self._publisher.owns(stream) else None,
         )
 
     def _state(self, replica: Replica, current: Slot | PendingVersion | None) -> StreamState:

@@ -10,8 +10,10 @@ from typing import Final, Protocol
 
 import structlog
 
+from ...protocol.chain.durability import MIRROR
 from ...protocol.gossip.carriers import streams_to_carry
 from ...protocol.gossip.state import MAX_STREAMS
+from ...protocol.swarm.holdings import Holdings
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
@@ -19,8 +21,10 @@ from ..admin.copies import Copies
 from ..admin.inventory import StateInventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
+from ..config.home import Home
 from ..config.schema import NOT_SERVED, Config
 from ..errors import HomeError
+from ..pki.identity import Identity
 from ..publish.context import PublishContext
 from ..publish.restore_guard import is_catching_up
 from ..replica.replica import Replica
@@ -136,8 +140,10 @@ class StreamLifecycle:
     def cluster_streams(self) -> ClusterStreams:
         """Describe every stream of the cluster, and deleted ones that still have files here."""
         gossip, copies, streams = self._gossip, self._copies(), []
+        online = self._swarm.presence.online()
         for name in sorted(gossip.streams.keys() | self._blocked.keys()):
             record, latest = gossip.streams.get(name), gossip.head_header(name)
+            others = Holdings.of(self._swarm, name, online).without({copies.node})
             streams.append(
                 ClusterStream(
                     stream=name,
@@ -146,7 +152,8 @@ class StreamLifecycle:
                     followed=self._swarm.follows(name),
                     stored=self._is_stored(name) or bool(self._inventory.of_stream(name)),
                     deleted=record is None,
-                    only_copy=self._only_copy(copies, name) if record else "",
+                    only_copy=copies.only_here(name, others.newest_order()) if record else "",
+                    mirrored=others.only(MIRROR).newest_order(),
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
@@ -156,18 +163,20 @@ class StreamLifecycle:
         )
 
     def _copies(self) -> Copies:
-        swarm = self._swarm
-        online, mirrored = swarm.presence.online().keys(), swarm.downloader.planner.mirrored
-        return Copies(self._gossip, self._context.driver.node, self._inventory, online, mirrored)
+        marks = {stream: self._context.catalog.mark(stream) for stream in self._gossip.streams}
+        committed = {stream: (mark.epoch, mark.version) for stream, mark in marks.items() if mark}
+        return Copies(self._gossip, self._swarm.node, self._inventory, committed)
 
-    def _only_copy(self, copies: Copies, stream: str) -> str:
-        mark = self._context.catalog.mark(stream)
-        return copies.only_here(stream, (mark.epoch, mark.version) if mark else None)
+    async def _only_copy(self, stream: str) -> str:
+        own = await asyncio.to_thread(Identity.load, Home.at(self._inventory.home))
+        elsewhere = Holdings.of(self._swarm, stream).without({own.node_id}).newest_order()
+        return await self._copies().unconfirmed(own, self._host.config.node, {stream: elsewhere})
 
     async def free(self, stream: str, *, force: bool = False) -> None:
         """Delete this node's state of a stream that it does not follow; only with `force` if a version is lost."""
         if stream not in self._gossip.streams:
             raise UnknownStreamError(f"the cluster has no stream {stream!r}", remedy="see 'patchswarm stream list'")
+        only_copy = "" if force or self._swarm.follows(stream) else await self._only_copy(stream)
         if self._swarm.follows(stream):
             raise InvalidRequestError(
                 f"this node follows {stream} and would download it again",
@@ -175,7 +184,7 @@ class StreamLifecycle:
                 if NOT_SERVED not in self._host.config.streams.follow
                 else "it stops once this host serves only other streams",
             )
-        if not force and (only_copy := self._only_copy(self._copies(), stream)):
+        if only_copy:
             raise InvalidRequestError(f"{only_copy}, or pass --force (API: force)", remedy="")
         if cause := await finish(self._remove(stream)):
             raise UnavailableError(f"stream {stream} cannot be freed: {cause}", remedy="try again later")

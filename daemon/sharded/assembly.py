@@ -12,7 +12,6 @@ commit.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -23,13 +22,15 @@ from typing import Final, TypeVar
 import structlog
 from msgspec.structs import replace
 
+from ...protocol.chain.durability import MIRROR
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain, hosted_versions, needed_chain
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain, hosted_versions
 from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
+from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
 from ...protocol.wire.layout import Layout
@@ -49,7 +50,6 @@ from ...protocol.wire.messages import NewChunks
 from ...protocol.wire.serialization import unpack_as
 from ...protocol.wire.signatures import peek, sign, verify
 from ...storage.catalog.database import Mark
-from ...storage.errors import StorageError
 from ...storage.shares.batches import BatchLayout
 from ..errors import RefusedError
 from ..publish.announcement import Announcer
@@ -59,7 +59,7 @@ from ..publish.publisher import Reservation
 from ..publish.version_encoder import FIRST_PATCH_SHARE
 from ..replica.upkeep.maintenance import going_on
 from ..runtime.threads import finish
-from .hand_off import reachable_version
+from .hand_off import step_source
 from .step_copies import keep_step
 
 _log: Final = structlog.get_logger(__name__)
@@ -93,7 +93,7 @@ class Assembly:
         self._nodes = tuple(nodes)
         self._check_nodes()
         stream = reserved.stream
-        epoch, source = reserved.open_stream(), reachable_version(self._driver.swarm, stream, self._nodes)
+        epoch, source = reserved.open_stream(), step_source(self._driver.swarm, stream, self._nodes)
         self._latest = self._gossip.head_digest(stream) or b""
         parent, start = (b"", b""), self._gossip.manifests.get(source)
         # The last version of an earlier epoch may have been lost with its head.
@@ -119,8 +119,8 @@ class Assembly:
             context.sizes_for(stream, layout.size, self._patch_share, relays)[0],
         )
         self.signed_grant = sign(self.grant, reserved.key)
-        self._blobs = {ref.root: ref for part in known.parts for ref in part.blobs} if known else {}
-        self._stored: list[bytes] = []
+        self._parent_blobs = {ref.root: ref for part in known.parts for ref in part.blobs} if known else {}
+        self._blobs = dict(self._parent_blobs)
         self._streamed: Opening | None = None
         self._numberings: Sequence[Numbering] = ()
         self._listed: list[tuple[int, NewChunks]] = []  # with the number of the part
@@ -133,11 +133,10 @@ class Assembly:
         """Return whether a new host's patch chain is missing, too long, or has left with a trainer node."""
         grant = self.grant
         chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
-        here = {patch.attempt for patch in self._driver.view.complete(grant.stream)}
-        unhosted = {patch.attempt for patch in needed_chain(self._gossip, self._driver.swarm.presence, grant.stream)}
-        needed = (patch for patch in chain if patch.attempt in unhosted)
-        makers = {part.node for patch in needed if patch.attempt not in here for part in patch.parts if part.count}
-        if not chain or not makers.issubset(self._nodes):
+        online = self._driver.swarm.presence.online()
+        hosts = (node for node, record in online.items() if grant.stream not in record.seeding)
+        holdings = Holdings.of(self._driver.swarm, grant.stream, (*self._nodes, *hosts))
+        if not chain or holdings.without({MIRROR}).recipe(grant.parent) is None:  # not every host reads the mirror
             return True
         return bool(due_anchors(grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every))
 
@@ -316,9 +315,8 @@ class Assembly:
             or not all(store.check(name) for name, _ in known.chunks)
             or (trailer is not None and open_trailer(known, [store.get(name) for name, _ in known.chunks]) != trailer)
         ):
-            known = self._context.keep_blob(data, sync=False, trailer=trailer or b"")
+            known = self._announcer.keep_blob(data, trailer or b"")
             self._blobs[known.root] = known
-            self._stored += [name for name, _ in known.chunks]
         return known
 
     def _opening(self, source: bytes, attempt: bytes, parts: Sequence[OpeningPart], chunks: int) -> Opening:
@@ -328,19 +326,11 @@ class Assembly:
         )
 
     def _persist(self, manifest: bytes, objects: list[Signed]) -> None:
-        self._context.store.sync(self._stored)
         grant = self.grant
         self._context.commit_without_slot(grant.stream, Mark(grant.epoch, grant.version, manifest), objects)
 
     async def _give_up(self) -> None:
         """Drop the streamed patch and the metadata made for it. Peers delete theirs too, so none is used again."""
         self._driver.give_up(self.grant.streamed_attempt)
-        names, self._stored, self._streamed = set(self._stored), [], None
-        self._blobs = {root: ref for root, ref in self._blobs.items() if names.isdisjoint(dict(ref.chunks))}
-        if names:
-            await finish(asyncio.to_thread(self._discard, names))
-
-    def _discard(self, names: set[bytes]) -> None:
-        with contextlib.suppress(StorageError, OSError):  # the caller reports the first error
-            for name in names:
-                self._context.store.remove(name)
+        self._blobs, self._streamed = dict(self._parent_blobs), None
+        await finish(asyncio.to_thread(self._announcer.discard))

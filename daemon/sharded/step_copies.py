@@ -10,6 +10,7 @@ from itertools import accumulate
 from typing import Final
 
 from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.files import Files
 from ..publish.context import PublishContext
@@ -38,7 +39,12 @@ async def keep_step(context: PublishContext, patch: Transition, model_bytes: int
         count = min(count, storage.retain_versions)
     following = planner.following.get(stream)
     if following and not following.relayed_for and sum(sizes[count:]) > _SLACK * sum(sizes[:count]):
-        parts = ((states[each.attempt], part) for each in steps[max(count, 1) :] for part in each.parts[1:])
+        # A trainer node may have left because its steps were here.
+        safe = Holdings.of(driver.swarm, stream).without_trainers().without({driver.node}).newest_order() or (0, 0)
+        seeding = {part.node for part in patch.parts}
+        old = (each for each in steps[max(count, 1) :] if each.order <= safe or seeding >= {p.node for p in each.parts})
+        parts = ((states[each.attempt], part) for each in old for part in each.parts[1:])
         names = [state.entry(part.first + number)[0] for state, part in parts for number in range(part.count)]
-        await asyncio.to_thread(delete_chunks, context.store, (), (), names)
-        driver.rescan(stream)
+        if names:
+            await asyncio.to_thread(delete_chunks, context.store, (), (), names)
+            driver.rescan(stream)

@@ -71,12 +71,15 @@ async def test_the_mirror_counts_as_a_copy(root):
         assert await cluster.served("host", 1) == model(1)
 
 
-async def test_a_rollout_host_leaves_while_the_head_is_down_unless_it_has_a_pin(cluster):
+async def test_a_rollout_host_leaves_while_the_head_is_down_if_another_has_the_version_and_it_has_no_pin(cluster):
     await cluster.publish(model(1))
     await cluster.served("trainer", 1)
     await asyncio.to_thread(cluster.client("trainer").pin, STREAM, 1)
     await cluster.publish(model(1, 1))
     await cluster.served("trainer", 2)
+    other = await cluster.join("host")
+    await cluster.served("host", 2)
+    await cluster.until(lambda: other.driver.node in cluster.nodes["trainer"].driver.swarm.gossip.nodes)
     await cluster.stop("head")
     home = cluster.homes["trainer"]
     assert backup.omitted(home) == [home.root / "pins" / STREAM]
@@ -84,6 +87,9 @@ async def test_a_rollout_host_leaves_while_the_head_is_down_unless_it_has_a_pin(
         await asyncio.to_thread(decommission.check, home, force=False)
     await asyncio.to_thread(cluster.client("trainer").unpin, STREAM, 1)
     await asyncio.to_thread(decommission.check, home, force=False)
+    await cluster.stop("host")
+    with pytest.raises(RefusedError, match="only copy of version 2"):
+        await asyncio.to_thread(decommission.check, home, force=False)
 
 
 async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):

@@ -165,6 +165,8 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     for s in streams:
         if s.files:
             click.echo(f"{s.stream}: {wording.files(s.files)}")
+        if s.durability:
+            click.echo(f"{s.stream}: {wording.durability(s.durability)}")
         if s.last_error:
             click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
         for doubt in (each for each in s.doubts or () if each.at > time.time() - _DOUBTS_SHOWN_S):

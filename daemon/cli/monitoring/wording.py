@@ -8,7 +8,7 @@ from ...config.units import format_size
 from .. import console
 
 if TYPE_CHECKING:
-    from ...client.schemas import PeerStatus, StreamFiles, StreamStatus
+    from ...client.schemas import Durability, PeerStatus, StreamFiles, StreamStatus
 
 
 def proven(stream: StreamStatus) -> str:
@@ -24,6 +24,14 @@ def rates(peer: PeerStatus) -> tuple[str, str]:
         f"{format_size(peer.up_bytes_per_s)}/s" if peer.connected else "-",
         f"{format_size(peer.down_bytes_per_s)}/s" if peer.down_bytes_per_s else "-",
     )
+
+
+def durability(state: Durability) -> str:
+    """Say which version would survive the loss of machines."""
+    if state.available is None:
+        return "neither this node, a connected one nor the mirror is known to have a whole version"
+    one, hosts = ("nothing" if n is None else f"version {n}" for n in (state.after_one_loss, state.after_hosts_lost))
+    return f"{one} would survive the loss of any one machine, and {hosts} that of all hosts and trainer nodes"
 
 
 def files(state: StreamFiles) -> str:

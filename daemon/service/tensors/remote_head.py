@@ -14,6 +14,7 @@ import msgspec
 
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering
+from ....protocol.swarm.holdings import Holdings
 from ...client.errors import ConnectionLostError, LocalError, NotPublisherError, PublishBusyError, UnavailableError
 from ...client.job import PROCESS
 from ...net.driver import SwarmDriver
@@ -82,7 +83,8 @@ class RemoteHead:
         with contextlib.suppress(LocalError):
             async with self._connected("") as (link, _):
                 return await link.call(messages.HandOff(), messages.Stranded)
-        return messages.Stranded(stranded_version(self._driver.swarm, self.stream, self._driver.node))
+        lasting = Holdings.of(self._driver.swarm, self.stream).without_trainers()
+        return messages.Stranded(stranded_version(lasting, self._driver.node))
 
     @contextlib.asynccontextmanager
     async def assembling(self, job: str, begin: messages.Begin) -> AsyncIterator[RemoteAssembly]:

@@ -21,9 +21,11 @@ from msgspec.structs import replace
 from ....protocol.errors import MessageError
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport
+from ....protocol.swarm.holdings import Holdings
 from ....protocol.wire.serialization import unpack_as
 from ...client.errors import NotPublisherError, PublishBusyError
 from ...errors import DaemonError
+from ...net.copy_query import sync_recipe
 from ...pki import invites
 from ...pki.issuers import invite_key_id
 from ...pki.tls import Streams
@@ -103,7 +105,10 @@ class RemoteTrainers:
                 return await self._sessions.describe(stream)
             case messages.HandOff():
                 await until(lambda: stream not in self._running or node not in self._running[stream].nodes, _ENTER_S)
-                return messages.Stranded(stranded_version(self._driver.swarm, stream, node))
+                lasting = Holdings.of(self._driver.swarm, stream).without_trainers()
+                if (stranded := stranded_version(lasting, node)) is None:
+                    await sync_recipe(self._driver.swarm, self._sessions.context.store, lasting.newest())
+                return messages.Stranded(stranded)
             case messages.Begin() if request.nodes[:1] == [node]:
                 await self._require_right(stream, request.nodes)
                 async with self._turn(enter, request.nodes) as job:

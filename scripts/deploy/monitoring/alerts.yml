@@ -49,3 +49,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} fails to rebuild stream {{ $labels.stream }}"
           action: "patchswarm status shows the last error"
+      - alert: PatchswarmAtRisk
+        expr: >-
+          patchswarm_durable_version{loss!="none"} < ignoring (loss) group_left min_over_time(patchswarm_head_version[15m])
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "recent versions of {{ $labels.stream }} would not survive a loss of the kind {{ $labels.loss }}"
+          action: "patchswarm status on the head; start another rollout host, or set mirror.url"

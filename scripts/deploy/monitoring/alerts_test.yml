@@ -55,3 +55,18 @@ tests:
             exp_annotations:
               summary: "a received corrupt chunks"
               action: "patchswarm peers shows who has strikes: a bad path, or a peer that lies"
+  - name: versions that only hosts have, not copies that are always one step behind
+    interval: 1m
+    input_series:
+      - {series: 'patchswarm_head_version{instance="a", stream="qwen"}', values: "5+1x40"}
+      - {series: 'patchswarm_durable_version{instance="a", stream="qwen", loss="one_machine"}', values: "4+1x40"}
+      - {series: 'patchswarm_durable_version{instance="a", stream="qwen", loss="hosts"}', values: "5x40"}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: PatchswarmAtRisk, exp_alerts: []}
+      - eval_time: 35m
+        alertname: PatchswarmAtRisk
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, stream: qwen, loss: hosts}
+            exp_annotations:
+              summary: "recent versions of qwen would not survive a loss of the kind hosts"
+              action: "patchswarm status on the head; start another rollout host, or set mirror.url"

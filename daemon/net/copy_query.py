@@ -1,0 +1,111 @@
+"""Ask other members which versions would remain without this node, before it deletes its own copies.
+
+Node records are too old for that, and a host behind NAT sees few of the others. So the question travels over a TLS
+connection of its own, which also works once the daemon has stopped. It is one frame with a list of streams, and the
+answer is one frame with the newest (epoch, version), or nil, for each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from ...protocol.chain.durability import Recipe
+from ...protocol.errors import ProtocolError
+from ...protocol.gossip.state import MAX_STREAMS, Gossip
+from ...protocol.ids import StreamName, digest
+from ...protocol.swarm.core import Swarm
+from ...protocol.swarm.holdings import Holdings
+from ...protocol.wire.framing import MAX_FRAME_BYTES, FrameDecoder, encode_frame
+from ...protocol.wire.reports import Order
+from ...protocol.wire.serialization import pack, unpack
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import StorageError
+from ..pki import tls
+from ..pki.identity import Identity
+from .dial_policy import DialPolicy
+
+_EXCHANGE_S: Final = 30.0
+_Question = Annotated[list[StreamName], msgspec.Meta(max_length=MAX_STREAMS)]
+
+
+async def sync_recipe(swarm: Swarm, store: ChunkStore, recipe: Recipe | None) -> None:
+    """Make a recipe's patches on this node durable, since downloads are not. Raises StorageError or OSError."""
+    known = swarm.downloader.inventory.patches
+    states = (known[patch.attempt] for patch in recipe.chain if patch.attempt in known) if recipe else ()
+    if names := {name for state in states if state.complete() for name, _ in (*state.meta, *state.chunks.values())}:
+        await asyncio.to_thread(store.sync, names)
+
+
+class CopyQueries:
+    """Answers members, one question of each at a time."""
+
+    def __init__(self, swarm: Swarm, store: ChunkStore) -> None:
+        self._swarm = swarm
+        self._store = store
+        self._asking: set[bytes] = set()
+
+    async def answer(self, node_key: bytes, streams: tls.Streams) -> None:
+        """Answer from this node, its connected peers and the mirror. After any failure, the member gets no answer."""
+        (reader, writer), node = streams, digest(node_key)
+        if node in self._asking or self._swarm.gossip.members.is_revoked(node):
+            writer.transport.abort()
+            return
+        self._asking.add(node)
+        try:
+            with contextlib.suppress(ProtocolError, StorageError, OSError):
+                async with asyncio.timeout(_EXCHANGE_S):
+                    newest = [await self._newest(stream, node) for stream in await _receive(reader, _Question)]
+                if not writer.is_closing():
+                    writer.write(encode_frame(pack(newest)))
+        finally:
+            self._asking.discard(node)
+            writer.close()
+
+    async def _newest(self, stream: str, leaving: bytes) -> Order | None:
+        await asyncio.sleep(0)
+        others = Holdings.of(self._swarm, stream).without({leaving})
+        await sync_recipe(self._swarm, self._store, recipe := others.newest())
+        return others.order_of(recipe)
+
+
+async def ask(
+    own: Identity, policy: DialPolicy, gossip: Gossip, address: str, streams: Sequence[str]
+) -> dict[str, Order | None]:
+    """Return the newest version of each stream that remains without this node, by the member at `address`.
+
+    The result is empty if it does not answer. Releases up to 0.4.0 only show that they run. Their record in `gossip`
+    then stands for the answer, with those of the nodes that cannot be dialed.
+    """
+    context = own.client_tls()
+    context.set_alpn_protocols([tls.ALPN_COPIES])
+    with contextlib.suppress(ProtocolError, OSError, ValueError):
+        reader, writer = await policy.dial(address, context)
+        try:
+            if (session := writer.get_extra_info("ssl_object")) is None:
+                return {}
+            node = digest(tls.peer_node_key(session))
+            if gossip.members.is_revoked(node):
+                return {}
+            if session.selected_alpn_protocol() is None:
+                nodes = {node, *(other for other, record in gossip.nodes.items() if not record.addresses)}
+                nodes.discard(own.node_id)
+                return {stream: Holdings.advertised(gossip, stream, nodes).newest_order() for stream in streams}
+            async with asyncio.timeout(_EXCHANGE_S):
+                writer.write(encode_frame(pack(list(streams))))
+                return dict(zip(streams, await _receive(reader, list[Order | None]), strict=True))
+        finally:
+            writer.transport.abort()
+    return {}
+
+
+async def _receive(reader: asyncio.StreamReader, kind: object) -> list[Any]:
+    decoder = FrameDecoder()
+    while data := await reader.read(MAX_FRAME_BYTES):
+        if frames := decoder.feed(data):
+            return list(unpack(frames[0], kind, limit=MAX_FRAME_BYTES))
+    raise ConnectionResetError("the connection ended before the message")
