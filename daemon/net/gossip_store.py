@@ -22,7 +22,7 @@ class GossipStore:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._new: list[tuple[ObjectKind, bytes, bytes]] = []
-        self._old: list[bytes] = []
+        self._old: dict[bytes, None] = {}
         self._due = asyncio.Event()
         self._writing = asyncio.Lock()
         self._unsaved: dict[bytes, tuple[ObjectKind, bytes, bytes]] = {}  # by digest: what the catalog refused
@@ -30,11 +30,12 @@ class GossipStore:
     def keep(self, kind: ObjectKind, digest: bytes, data: bytes) -> None:
         """Queue an object to be stored."""
         self._new.append((kind, digest, data))
+        self._old.pop(digest, None)
         self._due.set()
 
     def forget(self, digests: Iterable[bytes]) -> None:
         """Queue objects to be deleted."""
-        self._old += digests
+        self._old.update(dict.fromkeys(digests))
         self._due.set()
 
     async def run(self) -> None:
@@ -61,8 +62,8 @@ class GossipStore:
     def _take(self) -> tuple[list[tuple[ObjectKind, bytes, bytes]], list[bytes]]:
         """Return and clear the queued writes and deletions."""
         self._due.clear()
-        taken = self._new, self._old
-        self._new, self._old = [], []
+        taken = self._new, list(self._old)
+        self._new, self._old = [], {}
         return taken
 
     def _write(self, new: list[tuple[ObjectKind, bytes, bytes]], old: list[bytes]) -> StorageError | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +11,7 @@ from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Manifest, Route, Subject, Transition
+from ...storage.catalog.database import Mark
 
 _NAMED_SITES: Final = 5
 
@@ -67,6 +68,33 @@ class View:
             for each in self._swarm.gossip.routes(stream)
             if each.attempt in patches and patches[each.attempt].complete()
         ]
+
+    def unloaded(self) -> list[Transition]:
+        """Return the patches, of followed streams or made here, whose chunks the swarm cannot all name."""
+        patches, node = self._swarm.downloader.inventory.patches, self._swarm.node
+
+        def is_unloaded(patch: Transition) -> bool:
+            state = patches.get(patch.attempt)
+            return state.named != state.expected() if state else any(part.node == node for part in patch.parts)
+
+        return list(filter(is_unloaded, self._swarm.gossip.transitions.values()))
+
+    def knows_own_chunks(self, marks: Mapping[str, Mark], has: Callable[[bytes], bool]) -> bool:
+        """Whether the records and indexes here list all that this node has committed or made. `has` tests the store.
+
+        A damaged catalog loses records, and a trainer node gets the index of its own part from the head.
+        """
+        gossip = self._swarm.gossip
+        for stream in filter(self._swarm.follows, {*gossip.streams, *marks}):
+            patches, mark = gossip.routes(stream), marks.get(stream)
+            committed = mark[:2] if mark and mark.epoch > gossip.deleted.get(stream, 0) else None
+            if gossip.lacks_records(stream) or (committed and all(each.order < committed for each in patches)):
+                return False
+            first = max((each.order for each in patches if each.kind in (Route.FULL, Route.SKIP)), default=(0, 0))
+            parts = (part for each in patches if each.order >= first for part in each.parts[1:] if part.count)
+            if not all(has(name) for part in parts if part.node == self._swarm.node for name, _ in part.index.chunks):
+                return False
+        return True
 
     def metadata_pending(self, stream: str) -> bool:
         """Whether metadata is still being fetched that a local base could be compared with."""

@@ -142,6 +142,10 @@ class TrainerNode:
         reader = baseline.reader(version.attempt) if version and baseline else None
         return reader.pieces(number * BLOCK_BYTES, BLOCK_BYTES) if reader else []
 
+    def pending_chunks(self) -> list[bytes]:
+        """Return this node's chunks of the publishes whose outcome it has not learned."""
+        return [name for baseline in self._baselines.values() for name in baseline.pending.chunks]
+
     def _made_by(self, attempt: bytes) -> bytes | None:
         """Return the manifest digest of the version that a publish made."""
         return next((name for name, each in reversed(self._gossip.manifests.items()) if each.attempt == attempt), None)

@@ -71,6 +71,7 @@ class Gossip(NodeTable):
         self._announced: dict[bytes, Header] = {}
         self._rivals: dict[bytes, set[Header]] = {}  # a body's other headers: any key can name any digest
         self._bodies: dict[bytes, tuple[ObjectKind, bytes]] = {}
+        self._lacking: dict[bytes, None] = {}  # the announced bodies that are not here
         self._newest: dict[str, dict[int, Header]] = {}  # stream -> epoch -> its newest manifest header
         self._heads: dict[str, bytes] = {}  # stream -> digest of the newest manifest whose body is here
         self._routes: dict[str, dict[bytes, Transition]] = {}
@@ -118,11 +119,16 @@ class Gossip(NodeTable):
 
     def lacking(self) -> Iterator[Header]:
         """Headers whose body is not here yet."""
-        return (header for name, header in self._announced.items() if name not in self._bodies)
+        return (self._announced[name] for name in self._lacking)
 
     def lacks_records(self, stream: str) -> bool:
         """Whether a manifest or a patch record of `stream` has a header here but no body yet."""
         return any(each.stream == stream and each.subject is not Subject.OPENING for each in self.lacking())
+
+    def is_described(self, stream: str) -> bool:
+        """Whether all announced records of `stream` are here, among them a patch to its latest version."""
+        latest, patches = self.head_digest(stream), reversed(self._routes.get(stream, {}).values())
+        return not self.lacks_records(stream) and any(each.target == latest for each in patches)
 
     def lacks_opening(self, stream: str, version: tuple[int, int]) -> bool:
         """Whether a publish announcement for this (epoch, version) has a header here but no body yet."""
@@ -173,6 +179,11 @@ class Gossip(NodeTable):
                 if manifest is None or manifest.attempt == attempt:
                     return True
         return False
+
+    @property
+    def awaits_stream_record(self) -> bool:
+        """Whether some headers could not be verified yet."""
+        return bool(self._early)
 
     def take_early(self, record: StreamRecord) -> list[bytes]:
         """Return and remove the unverified headers that waited for this record. Their senders are not known."""
@@ -361,6 +372,8 @@ class Gossip(NodeTable):
     def _announce(self, header: Header, *, first: bool) -> None:
         """Note a body's header. With `first`, it stands for the body from now on."""
         known = self._announced.setdefault(header.digest, header)
+        if header.digest not in self._bodies:
+            self._lacking[header.digest] = None
         if known != header:
             self._announced[header.digest], other = (header, known) if first else (known, header)
             self._rivals.setdefault(header.digest, set()).add(other)
@@ -381,6 +394,7 @@ class Gossip(NodeTable):
         verify(data, struct, self._publishers[body.stream, body.epoch])
         self._announce(own, first=True)
         self._bodies[name] = (kind, data)
+        del self._lacking[name]
         match body:
             case Opening():
                 self.openings[name] = body
@@ -417,11 +431,12 @@ class Gossip(NodeTable):
             rivals.discard(header)
             if self._announced.get(header.digest) == header:
                 del self._announced[header.digest]
+                self._lacking.pop(header.digest, None)
                 if self._bodies.pop(header.digest, None) is not None:
                     self._drop_body(stream, header.digest)
                 if rivals:
                     heir = max(rivals, key=lambda each: (each.epoch, each.stream, each.version, each.subject))
-                    self._announced[header.digest] = heir
+                    self._announce(heir, first=True)
                     rivals.remove(heir)
             if rivals:
                 self._rivals[header.digest] = rivals

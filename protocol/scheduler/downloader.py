@@ -380,6 +380,7 @@ class Downloader:
             self.planner.plan(stream)
         wanted = self.planner.wanted()
         self.inventory.trim(wanted)
+        self.inventory.drop_undecided()
         self._late.prune({patch.attempt for patch in wanted}, now_s)
         self._head_relay.tick(wanted, now_s)
         self.request(now_s)

@@ -106,8 +106,8 @@ class SiteFound(msgspec.Struct, frozen=True):
 class Dropped(msgspec.Struct, frozen=True):
     """A patch was abandoned or has expired, so its chunks can be deleted.
 
-    `attempt` is empty for a chunk that arrived after its patch was dropped. `indexes` were not loaded, so the chunks
-    that they list are missing from `names`.
+    `attempt` is empty for chunks whose patch was dropped earlier. `indexes` were not loaded, so the chunks that they
+    list are missing from `names`.
     """
 
     attempt: bytes

@@ -18,7 +18,7 @@ from .chunk_map import ChunkMap
 from .effects import Dropped, Effect, IndexHere, Send
 from .have_fanout import HaveFanout
 from .index_relay import EarlyPages, IndexRelay
-from .patch_state import ChunkSet, PatchState
+from .patch_state import ChunkSet, PatchState, meta_blobs
 from .peer import PeerState
 
 HAVE_DELAY_S: Final = 0.02
@@ -61,6 +61,7 @@ class ChunkInventory:
         self._unsent_new: dict[bytes, ChunkSet] = {}  # chunks for the delayed HAVEs after those
         self._later_due_s = math.inf
         self._early = EarlyPages()
+        self._undecided: dict[str, set[bytes]] = {}  # by stream, stored metadata that a record on its way may name
         self._fully_informed: set[int] = set()  # connections of penalized peers that were sent the full inventory
 
     def describe(self, of: Opening | Transition, now_s: float) -> None:
@@ -244,13 +245,38 @@ class ChunkInventory:
                 self.drop(patch.attempt)
 
     def drop(self, attempt: bytes) -> None:
-        """Remove a patch and have its chunks deleted, except those that another patch shares."""
+        """Remove a patch and have its chunks deleted, except those that another patch shares.
+
+        Data chunks belong to one patch. Metadata is shared, so it stays while the stream's records are incomplete, as
+        when the catalog loads.
+        """
         patch = self.forget(attempt)
-        if patch is not None:
-            named = dict.fromkeys(name for name, _ in [*patch.meta, *patch.chunks.values()])
-            unloaded = patch.transition.parts if patch.transition and patch.named != patch.expected() else ()
-            names = tuple(name for name in named if name not in self._chunk_map)
-            self._emit(Dropped(attempt, names, tuple(part.index for part in unloaded)))
+        if patch is None:
+            return
+        metadata = [name for name, _ in patch.meta]
+        is_first = not patch.source and self._gossip.head_header(patch.stream) is None
+        if self._gossip.lacks_records(patch.stream) if is_first else self._may_be_shared(patch.stream):
+            self._undecided.setdefault(patch.stream, set()).update(filter(self._has, metadata))
+            metadata = []
+        names = self._unnamed([*metadata, *(name for name, _ in patch.chunks.values())])
+        unloaded = patch.transition.parts if patch.transition and patch.named != patch.expected() else ()
+        self._emit(Dropped(attempt, names, tuple(part.index for part in unloaded)))
+
+    def drop_undecided(self) -> None:
+        """Have the metadata deleted that `drop` spared, once all records are here and none names it."""
+        for stream in [each for each in self._undecided if not self._may_be_shared(each)]:
+            patches = self._gossip.routes(stream)
+            unfollowed = (each for each in patches if each.attempt not in self.patches)
+            shared = {name for each in unfollowed for blob in meta_blobs(each) for name, _ in blob.chunks}
+            if names := self._unnamed(sorted(self._undecided.pop(stream) - shared)):
+                self._emit(Dropped(b"", names))
+
+    def _may_be_shared(self, stream: str) -> bool:
+        is_void = stream in self._gossip.deleted and self._gossip.head_header(stream) is None
+        return not (is_void or self._gossip.is_described(stream))
+
+    def _unnamed(self, names: Sequence[bytes]) -> tuple[bytes, ...]:
+        return tuple(name for name in dict.fromkeys(names) if name not in self._chunk_map)
 
     # -- advertising ----------------------------------------------------------------------------------------
 

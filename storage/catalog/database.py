@@ -185,11 +185,18 @@ class Catalog:
 
     def put_objects(self, items: Iterable[tuple[ObjectKind, bytes, bytes]]) -> None:
         """Keep signed objects, given as (kind, digest, data): all of them durable when this returns, or none."""
-        rows = [(int(kind), digest, data) for kind, digest, data in items]
-        with self._noted([Entry(*row) for row in rows if row[0] != ObjectKind.NODE]) as database:
-            database.executemany(
-                "INSERT INTO objects (kind, digest, data) VALUES (?, ?, ?) ON CONFLICT (digest) DO NOTHING", rows
-            )
+        with self._lock:
+            # Only new ones: a failure takes its objects out of the log, which may hold the only durable copy.
+            rows = [(int(kind), digest, data) for kind, digest, data in items if not self._holds(digest)]
+            if not rows:
+                return
+            with self._noted([Entry(*row) for row in rows if row[0] != ObjectKind.NODE]) as database:
+                database.executemany(
+                    "INSERT INTO objects (kind, digest, data) VALUES (?, ?, ?) ON CONFLICT (digest) DO NOTHING", rows
+                )
+
+    def _holds(self, digest: bytes) -> bool:
+        return bool(self._read("SELECT 1 FROM objects WHERE digest = ?", (digest,)))
 
     def objects(self) -> list[tuple[ObjectKind, bytes, bytes]]:
         """All signed objects, as (kind, digest, data)."""
@@ -230,6 +237,10 @@ class Catalog:
         """The newest version ever committed in a stream here."""
         rows = self._read("SELECT epoch, version, manifest FROM marks WHERE stream = ?", (stream,))
         return Mark(rows[0][0], rows[0][1], rows[0][2]) if rows else None
+
+    def marks(self) -> dict[str, Mark]:
+        """The newest version ever committed here, by stream."""
+        return {row[0]: Mark(*row[1:]) for row in self._read("SELECT stream, epoch, version, manifest FROM marks")}
 
     # settings
 

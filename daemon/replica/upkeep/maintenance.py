@@ -9,28 +9,31 @@ from functools import partial
 from typing import Final
 
 import structlog
-from msgspec.structs import replace
 
 from ....protocol.wire.manifest import Transition
 from ....storage.catalog.database import Catalog
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import StorageError
+from ....storage.errors import SlotsBusyError, StorageError
 from ....storage.files import Files
 from ....storage.scrub import ChunkScrub, scrub_chunks
 from ....storage.slots.disk.state import stored_manifests
 from ....storage.slots.manager import Slot
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
-from ...runtime.threads import in_thread
+from ...runtime.threads import finish, in_thread
+from ..building.patch_reader import chunk_names
 from ..pending import steps_to_mark
 from ..replica import Replica
 from .reservations import Reservations
-from .retention import Retention
+from .retention import Retention, indexed_parts
 
 _log: Final = structlog.get_logger(__name__)
 
 LEASE_CHECK_S: Final = 1.0
 RETENTION_S: Final = 30.0
+
+_RECORDS_PER_COMMIT: Final = 128
+"""Retention looks at every patch record, so it waits for one more commit for each so many of them."""
 
 
 class Maintenance:
@@ -90,17 +93,72 @@ class Maintenance:
 
     async def _make_room(self) -> None:
         """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""
-        if not self._room.short:
+        stalled = [replica for replica in self._replicas.values() if replica.rebuilds.lacks_space]
+        if not (self._room.short or stalled):
             return
         for replica in list(self._replicas.values()):
             await self._retention.shrink(replica)
         await self._retention.sweep(at_once=True, pending=self._pending)
+        for replica in stalled:
+            if not replica.building_lock.locked():
+                replica.rebuilds.lacks_space = False
+                await self._replace_slot(replica)
         for stream in list(self._room.short):
             self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
             if stream in self._replicas:
                 self._replicas[stream].failures.report(what)
                 self._replicas[stream].rebuilds.make_room()
+
+    async def _replace_slot(self, replica: Replica) -> None:
+        """Delete an outdated slot if a stored snapshot fits only in its place."""
+        async with replica.exclusive():
+            route, old = replica.schedule.route, replica.pending.base()
+            new = self._driver.view.manifest(route[-1].target) if route and not route[0].source else None
+            if not (route and old and new) or replica.slots.mark.is_above(route[-1].order):
+                return
+            if not 0 < new.size - replica.slots.free_bytes() < old.layout.size:
+                return
+
+            def replace_with_chunks() -> None:
+                names = dict.fromkeys(name for patch in route for name in chunk_names(self._store, patch))
+                if all(map(self._store.check, names)):
+                    self._store.sync(names)
+                    replica.slots.inventory.drop(old)
+                    _log.warning("slot deleted to make room for a snapshot", stream=old.stream, version=old.version)
+
+            await self._driver.persist()
+            with contextlib.suppress(SlotsBusyError):
+                await finish(asyncio.to_thread(replace_with_chunks))
+        replica.versions.lost()
+
+    async def free(self, wanted_bytes: int, secured: Replica | None = None) -> int:
+        """Delete what is not needed until `wanted_bytes` are free in the home, and return how many are.
+
+        The slot of `secured` needs no chain to restore it.
+        """
+
+        def lacking_bytes() -> int:
+            return wanted_bytes - self._room.space.balance_bytes(self._store.root)
+
+        if wanted_bytes and lacking_bytes() > 0:
+            await self._retention.sweep(at_once=True, pending=self._pending)
+            for replica in [secured] if secured else list(self._replicas.values()):
+                if (size_bytes := lacking_bytes()) > 0:
+                    await self._retention.shrink(replica, size_bytes, keeps_chain=not secured)
+                if lacking_bytes() > 0 and not replica.slots.folder.is_in_ram:
+                    await finish(asyncio.to_thread(replica.slots.drop_standby))
+        return self._room.space.free_bytes(self._store.root)
+
+    @property
+    def margin_bytes(self) -> int:
+        """What stays free in the home besides the result of `free`."""
+        return self._room.space.margin_bytes
+
+    def ram_bytes(self) -> int:
+        """Return the size of the baselines in RAM, which a reboot sends to the disk."""
+        slots = (replica.pending.base() for replica in self._replicas.values() if replica.slots.folder.is_in_ram)
+        return sum(slot.layout.size for slot in slots if slot)
 
     async def retaining(self) -> None:
         """Now and then: delete what is over the limits, and what belongs to nothing."""
@@ -119,12 +177,7 @@ class Maintenance:
         others = [step for replica in self._replicas.values() for step in replica.pending.left_over()]
         for stream in self._driver.swarm.gossip.streams.keys() - self._replicas.keys():
             others += self._pending_of_unfollowed(stream)
-        return steps + [self._indexed_parts(patch) for patch in others]
-
-    def _indexed_parts(self, patch: Transition) -> Transition:
-        """Return a patch without the parts whose index is lost, because those would stop the sweep."""
-        parts = (part for part in patch.parts if all(self._store.has(name) for name, _ in part.index.chunks))
-        return replace(patch, parts=tuple(parts))
+        return steps + [indexed_parts(self._store, patch) for patch in others]
 
     def _pending_of_unfollowed(self, stream: str) -> list[Transition]:
         """Return an unfollowed stream's pending steps, and the patches whose metadata verifies its slot."""
@@ -137,7 +190,8 @@ class Maintenance:
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""
         while True:
-            await replica.versions.changes().wait()
+            for _ in range(1 + len(self._driver.swarm.gossip.routes(replica.stream)) // _RECORDS_PER_COMMIT):
+                await replica.versions.changes().wait()
             with going_on("old chunks not deleted"):
                 await self._retention.run(replica)
 

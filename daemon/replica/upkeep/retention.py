@@ -10,24 +10,29 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import accumulate
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
-from ....protocol.chain.shortest_path import plan_route
+from ....protocol.chain.durability import Holding, Recipe, find_recipe
 from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
+from ....protocol.swarm.holdings import Holdings
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ....storage.files import Files
 from ....storage.retention_policy import Kept, RetentionLimits
 from ....storage.retention_policy import surplus as surplus_of
+from ....storage.space import CHUNKS_SHARE, JOURNAL_SHARE, SLACK_SHARE
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
+from ...runtime.threads import finish
 from ..building.patch_reader import chunk_names
 from ..replica import Replica
 
@@ -38,25 +43,49 @@ SWEEP_S: Final = 600.0
 
 SWEEP_CHUNKS: Final = 256
 
-HOME_SHARE: Final = 1.2
-"""Older steps stay while all chunks take this many model sizes at most. The home is sized for 1.25."""
+HOME_SHARE: Final = CHUNKS_SHARE - SLACK_SHARE
+"""Older steps stay while all chunks take this many model sizes at most."""
 
 STEPS_SHARE: Final = 0.55
 """The limit for patches other than snapshots, so that a host still has room to download one."""
-
-_FREE_SHARE: Final = 0.1
-"""Older steps leave this much of the model's size free on the disk, for deltas and undo journals."""
 
 _MEMORY_PER_CHUNK: Final = 1024
 """One chunk is retained for this many bytes of `storage.memory_limit`, which bounds the chunk tables."""
 
 
+def stored_recipe(driver: SwarmDriver, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
+    """Return how the patches that this node has in full give a version, from nothing or from one of the `copies`."""
+    return _recipe(driver.view.complete(stream), target, copies)
+
+
+def _recipe(stored: Sequence[Transition], target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
+    return find_recipe([target], stored, {b"": Holding(copies, {each.attempt for each in stored})})
+
+
+def _attempts(*recipes: Recipe | None) -> set[bytes]:
+    return {patch.attempt for recipe in recipes if recipe for patch in recipe.chain}
+
+
+def uncounted(driver: SwarmDriver, stream: str) -> list[tuple[int, int]]:
+    """Return the versions of the patches that may be stored in full, but whose index is still being read."""
+    states = driver.swarm.downloader.inventory.patches.values()
+    unread = (each for each in states if each.transition and not each.is_evicted and each.named != each.expected())
+    return [each.version for each in unread if each.stream == stream and not each.missing_meta()]
+
+
 def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
     """Return the publish IDs of the cheapest chains to `head` from nothing and from each base. Joiners need these."""
-    known = list(transitions)
-    starts = [frozenset[bytes](), *(frozenset((each.target,)) for each in known if each.kind is Route.BASE)]
-    routes = (plan_route(start, head, known, lambda each: sum(part.size for part in each.parts)) for start in starts)
-    return {patch.attempt for route in routes for patch in route or ()}
+    stored = list(transitions)
+    return _attempts(_recipe(stored, head), *(_recipe(stored, head, [base]) for base in registered_bases(stored)))
+
+
+def least_useful(patches: Iterable[Transition], size_bytes: float, spared_bytes: float) -> list[Transition]:
+    """Return patches of `size_bytes` in all, with the steps last, and never the newest `spared_bytes` of those."""
+    ranked = sorted(patches, key=lambda each: (each.kind is Route.STEP, each.order))
+    while ranked and ranked[-1].kind is Route.STEP and size_of(ranked[-1]) <= spared_bytes:
+        spared_bytes -= size_of(ranked.pop())
+    before = accumulate(map(size_of, ranked), initial=0)
+    return [each for each, freed_bytes in zip(ranked, before, strict=False) if freed_bytes < size_bytes]
 
 
 def rollback_chains(
@@ -142,7 +171,7 @@ def fitting(
     kept = [each for each in here if each.attempt not in doomed]
     snapshot_bytes = sum(size_of(each) for each in kept if not each.source)
     limit = storage.retain_bytes or min(HOME_SHARE * model_bytes, STEPS_SHARE * model_bytes + snapshot_bytes)
-    room = min(limit - sum(map(added_bytes, kept)), free_bytes + sum(map(size_of, gone)) - _FREE_SHARE * model_bytes)
+    room = min(limit - sum(map(added_bytes, kept)), free_bytes + sum(map(size_of, gone)) - JOURNAL_SHARE * model_bytes)
     chunks = sum(part.count for each in kept if each.source for part in each.parts)
     spared = set()
     for patch in wanted:
@@ -178,6 +207,11 @@ def delete_chunks(
     return len(here)
 
 
+def indexed_parts(store: ChunkStore, patch: Transition) -> Transition:
+    """Return a patch without the parts whose index is not stored, because those would stop the sweep."""
+    return replace(patch, parts=tuple(p for p in patch.parts if all(store.has(name) for name, _ in p.index.chunks)))
+
+
 def _metadata_names(transition: Transition) -> list[bytes]:
     return [name for part in transition.parts for ref in part.blobs for name, _ in ref.chunks]
 
@@ -190,10 +224,13 @@ class Retention:
         self._store = store
         self._publisher = publisher
         self.set_limits(storage)
+        self._deleting = asyncio.Lock()
         self._since: dict[str, dict[bytes, float]] = {}
         self._described: dict[str, set[bytes]] = {}  # by stream, the patches of which only the metadata was kept
         self._unclaimed = set(store.names())  # found at startup and not yet checked by `sweep`
         self._began_s = time.monotonic()
+        self.unsigned: Callable[[], Iterable[bytes]] = tuple
+        """Returns this node's chunks of sharded publishes that the head may have signed without its knowledge."""
 
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
@@ -204,12 +241,53 @@ class Retention:
 
     async def run(self, replica: Replica) -> None:
         """Delete what is over the limits in one stream."""
-        await self._delete(replica, self._limits)
+        async with self._deleting:
+            free_bytes = await asyncio.to_thread(Files().free_bytes, self._store.root)
+            if head := self._driver.swarm.gossip.head_digest(replica.stream):
+                await self._trim(replica, head, free_bytes)
 
-    async def shrink(self, replica: Replica) -> None:
-        """Delete everything that is not needed: the disk is full."""
-        await self._delete(replica, RetentionLimits(count=1, size_bytes=0))
-        await asyncio.to_thread(self._store.free_spares)
+    async def shrink(self, replica: Replica, size_bytes: float = math.inf, *, keeps_chain: bool = True) -> None:
+        """Delete what is not needed, because the disk is full. With `size_bytes`, the newest steps stay for peers.
+
+        Without `keeps_chain`, the caller has made sure that a power cut does not take the version in the slot.
+        """
+        gossip, view, stream = self._driver.swarm.gossip, self._driver.view, replica.stream
+        async with self._deleting:
+            if head := gossip.head_digest(stream):
+                known, pinned = gossip.routes(stream), self._in_use(replica)
+                if self._is_origin(known):
+                    pinned |= self._vital(replica, head, known, keeps_chain=keeps_chain)
+                here = [each for each in known if view.has_chunks(each)]
+                spared_bytes = SLACK_SHARE * gossip.manifests[head].size if size_bytes < math.inf else -1
+                spared_bytes -= sum(size_of(each) for each in here if each.attempt in pinned and each.source)
+                unused = (each for each in here if each.attempt not in pinned)
+                await self._delete(replica, here, least_useful(unused, size_bytes, spared_bytes), pinned, set())
+            await asyncio.to_thread(self._store.free_spares)
+
+    def _is_origin(self, known: Sequence[Transition]) -> bool:
+        """Whether this is the head, or a trainer node, which is the origin of its own parts."""
+        node = self._driver.node
+        return self._publisher or any(part.node == node for each in known for part in each.parts)
+
+    def _vital(
+        self, replica: Replica, head: bytes, known: Sequence[Transition], *, keeps_chain: bool = True
+    ) -> set[bytes]:
+        """Return the publish IDs without which an origin could lose the latest version. A full disk spares them."""
+        driver, stream = self._driver, replica.stream
+        complete, vital = {each.attempt for each in driver.view.complete(stream)}, set[bytes]()
+        stored = [each for each in known if each.attempt in complete]
+        if first := min(uncounted(driver, stream), default=None):
+            vital = {each.attempt for each in known if each.order >= first}
+        from_slot = _recipe(stored, head, replica.versions.held())
+        if from_slot and not keeps_chain:
+            return vital | _attempts(from_slot)
+        chain = _attempts(_recipe(stored, head)) or entry_routes([*stored, *registered_bases(known).values()], head)
+        if not (chain or (from_slot and replica.slots.is_only_copy)):  # other nodes may have what is missing here
+            chain = entry_routes(driver.view.entry_patches(stream), head)
+        if trainers := {part.node for each in known if each.parts[1:] for part in each.parts}:
+            others = Holdings.of(driver.swarm, stream).without(trainers - {driver.node})
+            chain |= _attempts(others.newest()) | {each.attempt for each in bootstrap_chain(known, head)}
+        return vital | chain | _attempts(from_slot)
 
     def _in_use(self, replica: Replica) -> set[bytes]:
         """Return the publish IDs of the patches that a download, a build, a read or a pending step needs."""
@@ -217,35 +295,26 @@ class Retention:
         used |= replica.reader.patches.kept.keys()
         return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
 
-    async def _delete(self, replica: Replica, limits: RetentionLimits) -> None:
+    async def _trim(self, replica: Replica, head: bytes, free_bytes: int) -> None:
         gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
-        stream, is_full = replica.stream, limits is not self._limits
-        by_bytes = self._storage.retains_by_bytes and not is_full
-        free_bytes = await asyncio.to_thread(Files().free_bytes, self._store.root) if by_bytes else 0
-        head = gossip.head_digest(stream)
-        if head is None:
-            return
+        stream, limits, by_bytes = replica.stream, self._limits, self._storage.retains_by_bytes
         known = gossip.routes(stream)
         here = [each for each in known if view.has_chunks(each)]
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
-        pinned = self._in_use(replica)
-        of_readers: set[tuple[int, int]] = set()
-        if not is_full:
-            of_readers, steps = replica.rebuilds.catch_up.needed(here, replica.rebuilds.being_read())
-            pinned |= {step.attempt for step in steps}
-        # Each trainer node is the origin of its own parts.
-        is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
-        weak = weak_shortcuts(known, here) if is_origin and by_bytes else set()
+        of_readers, steps = replica.rebuilds.catch_up.needed(here, replica.rebuilds.being_read())
+        pinned = self._in_use(replica) | {step.attempt for step in steps}
+        is_origin = self._is_origin(known)
+        weak = weak_shortcuts(known, view.complete(stream)) if is_origin and by_bytes else set()
+        strong = [each for each in here if each.attempt not in weak]
         if is_origin:
-            pinned |= entry_routes([each for each in view.entry_patches(stream) if each.attempt not in weak], head)
-            if any(len(each.parts) > 1 for each in known):
-                pinned |= {each.attempt for each in bootstrap_chain(known, head)}
-            if not is_full:
-                pinned |= view.needed_by_joiners(stream)
+            pinned |= self._vital(replica, head, [each for each in known if each.attempt not in weak])
+            pinned |= view.needed_by_joiners(stream)
+            if bases := registered_bases(known):
+                pinned |= entry_routes([*strong, *bases.values()], head)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
         if is_origin and gone:
-            needed = rollback_chains(known, [each for each in here if each.attempt not in weak], gone, limits)
+            needed = rollback_chains(known, strong, gone, limits)
             gone = [each for each in gone if each.attempt not in needed]
         if by_bytes and gone:
             young = [each for each in reversed(gone) if now - since[each.attempt] <= (limits.age_s or math.inf)]
@@ -254,14 +323,25 @@ class Retention:
             wanted += [each for each in young if each.attempt in shortcuts]
             spared = fitting(wanted, here, gone, self._storage, gossip.manifests[head].size, free_bytes)
             gone = [each for each in gone if each.attempt not in spared]
+        await self._delete(replica, here, gone, pinned, of_readers)
+
+    async def _delete(
+        self,
+        replica: Replica,
+        here: Sequence[Transition],
+        gone: list[Transition],
+        pinned: set[bytes],
+        of_readers: set[tuple[int, int]],
+    ) -> None:
         if gone:
+            stream, known = replica.stream, self._driver.swarm.gossip.routes(replica.stream)
             # Verification, deltas and steps taken backwards need the metadata of the version that they start from.
             doomed = {each.attempt for each in gone}
             held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
             held |= {each.source for each in here if each.kind is Route.STEP and each.attempt not in doomed}
             held |= {each.target for each in known if each.order in of_readers}
-            earlier = self._described.get(stream, set()) - since.keys() - pinned
-            await self._remove(stream, gone + [each for each in known if each.attempt in earlier], held)
+            earlier = self._described.get(stream, set()) - {each.attempt for each in here} - pinned
+            await finish(self._remove(stream, gone + [each for each in known if each.attempt in earlier], held))
 
     async def _remove(self, stream: str, gone: list[Transition], held: set[bytes]) -> None:
         """Delete patches, except the metadata that only they have of the versions in `held`."""
@@ -272,9 +352,11 @@ class Retention:
         kept = [each for each in known if each.attempt not in doomed or each.attempt in described]
         patches = self._driver.swarm.downloader.inventory.patches
         named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
-        count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)
-        for each in gone:
-            self._driver.forget_chunks(each.attempt)
+        try:
+            count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)
+        finally:
+            for each in gone:
+                self._driver.forget_chunks(each.attempt)
         if count:
             _log.info("old chunks deleted", stream=stream, transitions=len(gone), chunks=count)
 
@@ -282,15 +364,22 @@ class Retention:
         """Delete the chunks from an earlier run that no patch names, left by a crash during a publish or download.
 
         This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set.
-        The chunks of the steps from `pending` stay even if the swarm has not loaded their indexes yet.
+        It always waits for missing records. The stored indexes say what stays, since the swarm may not have loaded
+        them. Of a stream that is not followed, the patches made here and the steps from `pending` stay.
         """
         if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
-        for step in pending():
+        if not self._driver.view.knows_own_chunks(await asyncio.to_thread(self._driver.catalog.marks), self._store.has):
+            return
+        self._unclaimed.difference_update(self.unsigned())
+        unloaded = (indexed_parts(self._store, each) for each in self._driver.view.unloaded())
+        for step in [*pending(), *(each for each in unloaded if each.parts)]:
             try:
                 self._unclaimed.difference_update(await asyncio.to_thread(chunk_names, self._store, step))
             except (ChunkMissingError, ChunkCorruptError):
                 return  # until its index has been fetched again, any chunk may be one of its own
+            except SealError as error:
+                _log.debug("chunks not listed", version=step.version, reason=str(error))
         inventory, count = self._driver.swarm.downloader.inventory, 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]

@@ -1,11 +1,18 @@
 """Unreferenced chunks left by a crash are deleted, and referenced ones stay."""
 
+import contextlib
+from unittest.mock import AsyncMock
+
 import pytest
 from daemon.single import Single, head_of, member_of, until
+from msgspec.structs import replace
 from support.streams import model, write_tree
 
+from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.replica.upkeep import maintenance, retention
 from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
 
 STREAM = "qwen"
@@ -77,3 +84,37 @@ async def test_a_full_disk_sweeps_at_once(root):
     async with Single(home, config).running() as again:
         await again.node._chores._retention.sweep(at_once=True)
         assert not orphans & set(again.store.names())
+
+
+@pytest.mark.parametrize("follow", ["*", "other"])
+async def test_a_sweep_spares_the_heads_patches_whose_indexes_are_not_loaded(root, monkeypatch, follow):
+    async with head_of(root) as head:
+        for steps in range(2):
+            await published(head, root, steps)
+    whole = set(head.store.names())
+    left_behind(head.home)
+    monkeypatch.setattr(SwarmDriver, "_open_index", AsyncMock())
+    config = replace(head.config, streams=replace(head.config.streams, follow=(follow,)))
+    async with Single(head.home, config).running() as again:
+        await again.node._chores._retention.sweep(at_once=True)
+        await until(lambda: set(again.store.names()) <= whole)
+        assert set(again.store.names()) == whole
+
+
+@pytest.mark.parametrize("kind", [ObjectKind.STREAM, ObjectKind.HEADER, ObjectKind.TRANSITION])
+async def test_a_sweep_waits_for_the_records_that_a_catalog_has_lost(root, kind):
+    async with head_of(root) as head:
+        for steps in range(2):
+            await published(head, root, steps)
+    whole, orphans = set(head.store.names()), left_behind(head.home)
+    with contextlib.closing(Catalog(head.home.catalog)) as catalog:
+        records = sorted(each for each in catalog.objects() if each[0] is not ObjectKind.NODE)
+        catalog.forget([name for each, name, _ in records if each is kind])
+    async with Single(head.home, head.config).running() as again:
+        await again.node._chores._retention.sweep(at_once=True)
+        assert set(again.store.names()) == whole | orphans
+        if kind is ObjectKind.STREAM:
+            assert set(records[1:]) <= set(again.catalog.objects())
+        again.driver.learn((each, data) for each, _, data in records)
+        await until(lambda: not orphans & set(again.store.names()))
+        assert set(again.store.names()) == whole
