@@ -82,7 +82,7 @@ def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet,
     assert leaves(first)
     wipe(vanished)
     run.reports(2, None, None)
-    assert "s: nothing would survive the loss of any one machine" in run.head.command("status")
+    assert "s: nothing would survive the loss of any one machine" in run.head.command("status").stdout
     with DaemonAddress(run.head.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
         lines = set(answer.read().decode().splitlines())
     for loss, version in ("none", 2.0), ("one_machine", -1.0), ("hosts", -1.0):
@@ -128,7 +128,7 @@ def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
         return asyncio.run(copy_query.ask(own, policy, read_gossip(own, home), head.address, ["s", "other"]))
 
     Cluster.until(lambda: ask() == {"s": (1, 1), "other": None})
-    head.client.revoke(own.node_id.hex())
+    head.command("revoke", own.node_id.hex(), "--yes")
     assert ask() == {}
 
 
