@@ -179,7 +179,7 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
     stream, status = mover.state.streams[follower.target.stream], follower.status
     applied, lag = stream.applied, status.lag if status else 0
     if applied is not None and follower.current is not None and follower.current > applied.order:
-        lag += max(1, follower.current[1] - applied.version)
+        lag += max(1, sum(applied.order < (each.epoch, each.version) <= follower.current for each in follower.known))
     lag_s = max(status.lag_s if status else 0.0, follower.waiting_s(applied))
     unknown = follower.failure and f"its lag is unknown: {follower.failure}"
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
-from ...protocol.wire.manifest import Manifest, Route, Subject, Transition
+from ...protocol.wire.manifest import Manifest, Route, Transition
 from ...storage.catalog.database import Mark
 
 _NAMED_SITES: Final = 5
@@ -106,21 +107,18 @@ class View:
         if stream in self._swarm.downloader.planner.seeding:
             return Lag(0, 0.0)
         self.note_versions(stream)
-        newer = [
-            seen_s for version, seen_s in self._first_seen_s[stream].items() if current is None or version > current
-        ]
-        return Lag(len(newer), time.monotonic() - min(newer) if newer else 0.0)
+        published, seen_s = self._swarm.gossip.published(stream), self._first_seen_s[stream]
+        newer = published[bisect_right(published, current) if current else 0 :]
+        return Lag(len(newer), time.monotonic() - min(seen_s[each] for each in newer) if newer else 0.0)
 
     def published(self, stream: str) -> list[int]:
         """Return the numbers of a stream's announced versions, of all epochs that gossip remembers."""
-        return [each.version for each in self._swarm.gossip.headers(stream) if each.subject is Subject.MANIFEST]
+        return [version for _, version in self._swarm.gossip.published(stream)]
 
     def note_versions(self, stream: str) -> None:
         """Start the lag clock of each announced version that is new."""
         known, now_s = self._first_seen_s.get(stream, {}), time.monotonic()
-        headers = self._swarm.gossip.headers(stream)
-        versions = ((each.epoch, each.version) for each in headers if each.subject is Subject.MANIFEST)
-        self._first_seen_s[stream] = {version: known.get(version, now_s) for version in versions}
+        self._first_seen_s[stream] = {each: known.get(each, now_s) for each in self._swarm.gossip.published(stream)}
 
     def planned(self, stream: str) -> frozenset[bytes]:
         """Return the publish IDs of the planned chain to the latest version."""

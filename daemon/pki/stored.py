@@ -40,6 +40,7 @@ def query(home: Home, statement: str, *values: object) -> list[Any]:
 
 def _verified(own: Identity, objects: Iterable[tuple[int, bytes]], *also: ObjectKind) -> Gossip:
     gossip = Gossip(own.ca_public_key)
+    gossip.wants_expired = lambda _: True  # the daemon has kept only those that it needs
     for kind, data in sorted(objects, key=lambda item: item[0]):
         if kind in (ObjectKind.STREAM, ObjectKind.NODE, ObjectKind.REVOCATION, *also):
             with contextlib.suppress(ProtocolError):  # the daemon reports damaged records

@@ -19,7 +19,7 @@ from ...protocol.wire.manifest import Route, Transition
 from ...storage.slots.doubts import Order
 
 MAX_PENDING_STEPS: Final = 512
-"""Half the gossip window, which counts version numbers, so that peers still know the slot's version."""
+"""Half the gossip window, so that peers still know the slot's version."""
 
 _BEHIND_SHARE: Final = 0.005
 _MIN_BEHIND_BYTES: Final = 128 << 10

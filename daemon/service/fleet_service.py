@@ -16,7 +16,6 @@ from ...protocol.gossip.barrier import Quorum, recheck_s, tally
 from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
-from ...protocol.wire.manifest import Subject
 from ...protocol.wire.reports import Order, Role, StreamReport, gateway_id
 from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
 from ..client.fleet import (
@@ -284,8 +283,7 @@ class FleetService:
         return (header.epoch, header.version) if header else max(self._published(stream), default=None)
 
     def _published(self, stream: str) -> list[Order]:
-        headers = self._gossip.headers(stream)
-        return sorted({(each.epoch, each.version) for each in headers if each.subject is Subject.MANIFEST})
+        return list(self._gossip.published(stream))
 
     def _observe(self, stream: str) -> list[HostState]:
         now_s = time.monotonic()

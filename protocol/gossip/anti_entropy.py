@@ -10,9 +10,10 @@ from ..errors import MessageError, ProtocolError
 from ..rng import Rng
 from ..swarm.effects import Effect, Forget, Persist, Send
 from ..swarm.peer import PeerState
-from ..wire.manifest import Beacon, Header, MirrorRecord, NodeRecord, Revocation, StreamRecord
+from ..wire.manifest import COUNTING_REVISION, Beacon, Header, MirrorRecord, NodeRecord, Revocation, StreamRecord
 from ..wire.messages import Buckets, Headers, Inventory, Message, Object, ObjectKind, Pull, Summary
 from ..wire.signatures import object_digest
+from .digest_set import DigestSet
 from .first_sync import FirstSync
 from .state import Body, Gossip, Learned
 
@@ -32,6 +33,9 @@ COMPARED_EVERY: Final = 8
 
 _INVENTORY_MAX: Final = 1800
 _PULL_MAX: Final = 1024
+_HEADERS_MAX: Final = 256
+_LAST_RETRY_S: Final = 600.0
+"""Pulls of a body that older releases have dropped slow down to this interval, since nobody may have it."""
 
 
 class AntiEntropy:
@@ -69,6 +73,10 @@ class AntiEntropy:
         self._given: dict[int, int] = {}  # connection -> object bytes sent since the last tick
         self._differing: set[int] = set()  # connections whose set differed since the last tick
         self._turn = 0
+        self._first_pull_s: dict[bytes, float] = {}  # by body digest
+        self._untold: dict[int, dict[str, list[bytes]]] = {}  # connection -> stream -> expired headers still to push
+        self.needed_by_peers: Callable[[str], list[bytes]] = lambda _: []
+        """Returns the expired headers that a stream's followers need. No comparison of sets would bring them."""
 
     def publish(self, kind: ObjectKind, data: bytes, now_s: float) -> None:
         """Add and spread an object created on this node."""
@@ -86,13 +94,14 @@ class AntiEntropy:
             case Summary() | Buckets() | Inventory() if self._first.leaves_out(peer):
                 pass
             case Summary():
-                if message.digest != self.gossip.summary():
+                if message.digest != self._set_of(peer).summary():
                     self._differing.add(peer.number)
-                    self._send(peer, Buckets(self.gossip.sums()))
+                    self._send(peer, Buckets(self._set_of(peer).sums()))
             case Buckets():
                 self._differing.add(peer.number)
-                for number in self.gossip.differing(message.sums):
-                    self._send(peer, Inventory(number, tuple(sorted(self.gossip.bucket(number))[:_INVENTORY_MAX])))
+                mine = self._set_of(peer)
+                for number in mine.differing(message.sums):
+                    self._send(peer, Inventory(number, tuple(sorted(mine.bucket(number))[:_INVENTORY_MAX])))
             case Inventory():
                 self._compare(peer, message)
             case Headers():
@@ -123,7 +132,24 @@ class AntiEntropy:
             raise MessageError(f"over {TAKE_BYTES} bytes of signed objects received within a second")
 
     def _summarise(self, peer: PeerState) -> None:
-        self._send(peer, Summary(self.gossip.summary()))
+        self._send(peer, Summary(self._set_of(peer).summary()))
+
+    def _set_of(self, peer: PeerState) -> DigestSet:
+        """Return what a peer holds when it agrees with this node."""
+        return self.gossip if peer.speaks(COUNTING_REVISION) else self.gossip.by_number
+
+    def _push_expired(self, peers: list[PeerState]) -> None:
+        """Send each follower the next of the needed expired headers, which it gets once per connection."""
+        needed = {stream: names for stream in self.gossip.streams if (names := self.needed_by_peers(stream))}
+        for peer in (each for each in peers if each.speaks(COUNTING_REVISION)):
+            before, room = self._untold.get(peer.number, {}), _HEADERS_MAX
+            untold = self._untold[peer.number] = {}
+            for stream in filter(peer.follows, needed):
+                names = before.get(stream, needed[stream])
+                items = tuple(held[1] for name in names[:room] if (held := self.gossip.get(name)))
+                untold[stream], room = names[room:], room - len(items)
+                if items:
+                    self._send(peer, Headers(items))
 
     def tick(self, now_s: float) -> None:
         """Compare sets with the peers whose turn it is, and retry overdue pulls. Call about once a second."""
@@ -137,10 +163,14 @@ class AntiEntropy:
             if at % turns == 0 or peer.number in self._differing:
                 self._summarise(peer)
         self._differing.clear()
+        self._forget()
+        self._push_expired(ready)
+        self._waiting = {name: peers for name, peers in self._waiting.items() if self.gossip.announced(name)}
         wanted = {header.digest: header.stream for header in self.gossip.lacking() if self._follows(header.stream)}
         self._sourceless = {data: header for data, header in self._sourceless.items() if header.digest in wanted}
         for name in [name for name in self._pulls if name not in wanted]:
             del self._pulls[name]
+        self._first_pull_s = {name: self._first_pull_s.get(name, now_s) for name in wanted}
         overdue = [name for name in sorted(wanted) if self._pulls.get(name, (0, now_s))[1] <= now_s]
         self._missed = (self._missed & wanted.keys()) | (self._pulls.keys() & set(overdue))
         if not ready:
@@ -159,10 +189,11 @@ class AntiEntropy:
                 self._pulls[name] = (asked, 0.0)
         for peers in self._waiting.values():
             peers.discard(peer.number)
+        self._untold.pop(peer.number, None)
 
     def _compare(self, peer: PeerState, inventory: Inventory) -> None:
         theirs = set(inventory.digests)
-        mine = self.gossip.bucket(inventory.bucket)
+        mine = self._set_of(peer).bucket(inventory.bucket)
         lacking = [name for name in theirs - mine if name[0] == inventory.bucket]
         for at in range(0, len(lacking), _PULL_MAX):
             self._send(peer, Pull(tuple(sorted(lacking)[at : at + _PULL_MAX])))
@@ -220,8 +251,11 @@ class AntiEntropy:
         """
         follows = self._follows(header.stream)
         has_source = sender is None or (follows and sender.follows(header.stream))
+        is_for_all = self.gossip.is_recent_by_number(header)
         for peer in self._peers.values():
             if sender is not None and self._first.leaves_out(peer):
+                continue
+            if not (is_for_all or (peer.speaks(COUNTING_REVISION) and peer.follows(header.stream))):
                 continue
             if peer is not sender and peer.record and (has_source if peer.follows(header.stream) else is_new):
                 self._send(peer, Headers((data,)))
@@ -243,7 +277,10 @@ class AntiEntropy:
     def _pull(self, peer: PeerState, names: Iterable[bytes], now_s: float) -> None:
         names = tuple(names)
         for name in names:
-            self._pulls[name] = (peer.number, now_s + PULL_RETRY_S)
+            header, wait_s = self.gossip.announced(name), PULL_RETRY_S
+            if header is not None and not self.gossip.is_recent_by_number(header):
+                wait_s = min(max(wait_s, (now_s - self._first_pull_s.get(name, now_s)) / 2), _LAST_RETRY_S)
+            self._pulls[name] = (peer.number, now_s + wait_s)
         self._send(peer, Pull(names))
 
     def _send(self, peer: PeerState, message: Message) -> None:

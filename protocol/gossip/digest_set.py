@@ -44,6 +44,13 @@ class DigestSet:
         """Digests of the objects in one bucket."""
         return self._buckets[number]
 
+    def put(self, name: bytes, held: tuple[ObjectKind, bytes] | None) -> None:
+        """Make sure that a verified object is in the set, or with None that it is not."""
+        if held is None and name in self._set:
+            DigestSet._remove(self, name)
+        elif held is not None and name not in self._set:
+            DigestSet._add(self, name, *held)
+
     def _add(self, name: bytes, kind: ObjectKind, data: bytes) -> None:
         self._set[name] = (kind, data)
         self._buckets[name[0]].add(name)

@@ -1,7 +1,8 @@
 """Verify and hold the gossiped objects.
 
 Every node holds the *set*: stream records, node records and headers. A header names a *body* (publish announcement,
-manifest or patch record), which only the stream's followers pull.
+manifest or patch record), which only the stream's followers pull. A header that leaves the window is *expired*: it is
+no longer in the set, but a node may keep it and its body.
 
 Nothing is accepted before its signature is checked: stream records against the CA, node records against the node's
 key and membership, and a stream's objects against the publisher key in its stream record.
@@ -9,7 +10,9 @@ key and membership, and a stream's objects against the publisher key in its stre
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final
 
@@ -29,15 +32,15 @@ from ..wire.manifest import (
 )
 from ..wire.messages import ObjectKind
 from ..wire.signatures import object_digest, peek, verify
+from .digest_set import DigestSet
 from .node_table import NodeTable
+from .window import Order, Window
 
 WINDOW: Final = 1024
-"""Versions behind the head whose headers are kept, in the newest epoch that has versions and in the one before it.
-
-The rule uses content only, so that all nodes drop the same."""
+"""The headers of this many versions are in the set, in the newest epoch that has versions and in the one before it."""
 
 MAX_HEADERS: Final = 16 * WINDOW
-"""The most headers kept per epoch of a stream, and as many again for manifests.
+"""The most headers kept per epoch of a stream, and as many again for manifests. Expired ones count too.
 
 The limit is per epoch, so that a stolen key cannot use up the space that its successor needs.
 """
@@ -66,13 +69,18 @@ class Gossip(NodeTable):
         super().__init__(ca_key)
         self._publishers: dict[tuple[str, int], bytes] = {}
         self._mirror_digests: dict[str, bytes] = {}
-        self._headers: dict[str, dict[bytes, Header]] = {}
-        self._held: dict[tuple[str, int], int] = {}  # headers of each epoch of a stream
+        self._windows: dict[str, Window] = {}
+        self._expired: dict[str, dict[bytes, Header]] = {}
+        self._signed: dict[bytes, tuple[ObjectKind, bytes]] = {}  # all headers, also the expired ones
+        self._origins: Counter[bytes] = Counter()  # the parts of each node in the bodies
+        self.wants_expired: Callable[[Header], bool] | None = None
+        """Says whether to accept an expired header. If it is set, headers that expire stay until `forget`."""
+        self.by_number = DigestSet()
+        """The set as releases up to 0.4.0 hold it, whose window counts version numbers."""
         self._announced: dict[bytes, Header] = {}
         self._rivals: dict[bytes, set[Header]] = {}  # a body's other headers: any key can name any digest
         self._bodies: dict[bytes, tuple[ObjectKind, bytes]] = {}
         self._lacking: dict[bytes, None] = {}  # the announced bodies that are not here
-        self._newest: dict[str, dict[int, Header]] = {}  # stream -> epoch -> its newest manifest header
         self._heads: dict[str, bytes] = {}  # stream -> digest of the newest manifest whose body is here
         self._routes: dict[str, dict[bytes, Transition]] = {}
         self._dropped: list[tuple[bytes, Body | None]] = []
@@ -102,11 +110,11 @@ class Gossip(NodeTable):
 
     def get(self, name: bytes) -> tuple[ObjectKind, bytes] | None:
         """Kind and signed bytes of the object with digest `name`, set or body."""
-        return self._set.get(name) or self._bodies.get(name)
+        return self._set.get(name) or self._bodies.get(name) or self._signed.get(name)
 
     def knows(self, name: bytes) -> bool:
         """Whether the object with digest `name` is held."""
-        return name in self._set or name in self._bodies
+        return self.get(name) is not None
 
     def is_deleted(self, stream: str) -> bool:
         """Return whether the stream was deleted and its name is not in use again."""
@@ -134,12 +142,7 @@ class Gossip(NodeTable):
         """Whether a publish announcement for this (epoch, version) has a header here but no body yet."""
         if (head := self.head(stream)) is not None and version < (head.epoch, head.version):
             return False  # such announcements are not kept
-        return any(
-            header.subject is Subject.OPENING
-            and (header.epoch, header.version) == version
-            and header.digest not in self._bodies
-            for header in self.headers(stream)
-        )
+        return any(each.digest not in self._bodies for each in self._window(stream).at(version, Subject.OPENING))
 
     def announced(self, name: bytes) -> Header | None:
         """The header that announces the body with digest `name`."""
@@ -156,12 +159,31 @@ class Gossip(NodeTable):
 
     def head_header(self, stream: str) -> Header | None:
         """The newest manifest header of `stream`."""
-        newest = self._newest.get(stream)
-        return newest[max(newest)] if newest else None
+        return self._window(stream).newest
 
     def headers(self, stream: str) -> Iterator[Header]:
         """Every header of `stream`."""
-        return iter(self._headers.get(stream, {}).values())
+        return iter(self._window(stream).headers.values())
+
+    def published(self, stream: str) -> Sequence[Order]:
+        """Return the announced versions of `stream`, in ascending order."""
+        return self._window(stream).published
+
+    def versions_since(self, stream: str, order: Order) -> int:
+        """Return how many announced versions follow this one. Their numbers may have gaps."""
+        published = self.published(stream)
+        return len(published) - bisect_right(published, order)
+
+    def expired(self, stream: str) -> list[tuple[bytes, Header]]:
+        """Return the expired headers of `stream` that are still held, with their own digests."""
+        return list(self._expired.get(stream, {}).items())
+
+    def is_recent_by_number(self, header: Header) -> bool:
+        """Whether nodes of every release hold a header."""
+        return self._window(header.stream).is_recent(header, by_number=True)
+
+    def _window(self, stream: str) -> Window:
+        return self._windows.get(stream) or Window(WINDOW)
 
     def routes(self, stream: str) -> list[Transition]:
         """Return every patch record of `stream` whose body is here."""
@@ -173,12 +195,8 @@ class Gossip(NodeTable):
 
     def finished(self, stream: str, version: tuple[int, int], attempt: bytes) -> bool:
         """Whether `attempt` became this (epoch, version), or may have: its manifest is announced, not here yet."""
-        for header in self.headers(stream):
-            if header.subject is Subject.MANIFEST and (header.epoch, header.version) == version:
-                manifest = self.manifests.get(header.digest)
-                if manifest is None or manifest.attempt == attempt:
-                    return True
-        return False
+        manifests = (self.manifests.get(each.digest) for each in self._window(stream).at(version, Subject.MANIFEST))
+        return any(each is None or each.attempt == attempt for each in manifests)
 
     @property
     def awaits_stream_record(self) -> bool:
@@ -198,8 +216,7 @@ class Gossip(NodeTable):
 
     def publishers(self) -> set[bytes]:
         """Return the IDs of the nodes that encoded the patches known here."""
-        makers: list[Transition | Opening] = [*self.transitions.values(), *self.openings.values()]
-        return {part.node for made in makers for part in made.parts}
+        return set(self._origins)
 
     def sites_of(self, nodes: Iterable[bytes]) -> frozenset[str]:
         """Return the known sites of these nodes."""
@@ -207,21 +224,16 @@ class Gossip(NodeTable):
 
     def durable(self) -> Iterator[tuple[ObjectKind, bytes, bytes]]:
         """(kind, digest, signed bytes) of all objects, in an order in which `learn` accepts them again."""
-        everything = [(kind, name, data) for name, (kind, data) in (self._set | self._bodies).items()]
+        everything = [(kind, name, data) for name, (kind, data) in (self._set | self._signed | self._bodies).items()]
         return iter(sorted(everything, key=lambda item: (item[0], item[1])))
 
     def words_for(self, stream: str, bodies: AbstractSet[bytes]) -> list[tuple[ObjectKind, bytes]]:
         """Return the (kind, signed bytes) objects, in order, that a node needs to verify these bodies of a stream."""
-        headers = self._headers.get(stream, {})
-        words = [
-            held
-            for name, held in self._set.items()
-            if held[0] is ObjectKind.REVOCATION
-            or (held[0] is ObjectKind.STREAM and peek(held[1], StreamRecord).stream == stream)
-            or (name in headers and headers[name].digest in bodies)
-        ]
-        announced = {header.digest for header in headers.values()}
-        words += [self._bodies[name] for name in bodies & announced if name in self._bodies]
+        words = [self._set[name] for name in self._record_digests.get(stream, {}).values()]
+        words += [held for held in self._set.values() if held[0] is ObjectKind.REVOCATION]
+        headers = {name: each.digest for name, each in self._window(stream).headers.items() if each.digest in bodies}
+        words += [self._signed[name] for name in headers]
+        words += [self._bodies[name] for name in set(headers.values()) if name in self._bodies]
         return sorted(words)
 
     def introductions(self) -> list[tuple[ObjectKind, bytes]]:
@@ -289,11 +301,10 @@ class Gossip(NodeTable):
     def _delete(self, stream: str, epoch: int) -> None:
         """Drop everything of a stream up to `epoch`. Later epochs stay, so the order of arrival does not matter."""
         self.deleted[stream] = epoch
-        records, newest = self._record_digests.get(stream, {}), self._newest.get(stream, {})
+        records = self._record_digests.get(stream, {})
         for old in [each for each in records if each <= epoch]:
             self._remove(records.pop(old))
             self._publishers.pop((stream, old), None)
-            newest.pop(old, None)
         if stream in self.streams and self.streams[stream].epoch <= epoch:
             del self.streams[stream]
             self.contradictions.discard(stream)
@@ -303,8 +314,7 @@ class Gossip(NodeTable):
             del self.mirrors[stream]
             self._remove(self._mirror_digests.pop(stream))
         self._early = {name: each for name, each in self._early.items() if each[0] != stream or each[1] > epoch}
-        headers = self._headers.get(stream, {})
-        self._drop_headers(stream, [name for name, header in headers.items() if header.epoch <= epoch])
+        self.forget(stream, list(self._window(stream).between((0, 0), (epoch + 1, 0))))
 
     def _learn_mirror(self, data: bytes) -> MirrorRecord | None:
         name = object_digest(data, MirrorRecord)
@@ -342,7 +352,7 @@ class Gossip(NodeTable):
 
     def _learn_header(self, data: bytes) -> Header | None:
         name = object_digest(data, Header)
-        if name in self._set:
+        if name in self._signed:
             return None
         header = peek(data, Header)
         publisher = self._publishers.get((header.stream, header.epoch))
@@ -351,20 +361,39 @@ class Gossip(NodeTable):
                 self._early[name] = (header.stream, header.epoch, data)
             return None
         verify(data, Header, publisher)
-        headers, newest = self._headers.setdefault(header.stream, {}), self._newest.setdefault(header.stream, {})
-        most = 2 * MAX_HEADERS if header.subject is Subject.MANIFEST else MAX_HEADERS
-        held = self._held.get((header.stream, header.epoch), 0)
-        if held >= most or not _kept(header, newest):
+        window = self._windows[header.stream] = self._window(header.stream)
+        if window.is_recent(header):
+            self._make_room(window, header)
+        elif header.subject is Subject.OPENING or not (self.wants_expired and self.wants_expired(header)):
             return None
-        self._add(name, ObjectKind.HEADER, data)
-        headers[name] = header
-        self._held[header.stream, header.epoch] = held + 1
+        if window.count(header.epoch) >= (2 * MAX_HEADERS if header.subject is Subject.MANIFEST else MAX_HEADERS):
+            return None
+        self._signed[name] = ObjectKind.HEADER, data
         self._announce(header, first=self._is_current(header) and header.digest not in self._bodies)
-        best = newest.get(header.epoch)
-        if header.subject is Subject.MANIFEST and (best is None or header.version > best.version):
-            newest[header.epoch] = header
-            self._prune(header.stream)
+        for each in window.add(name, header):
+            self._place(window, each)
         return header
+
+    def _make_room(self, window: Window, new: Header) -> None:
+        """At the limit, drop the epoch's oldest expired headers, so that they never keep out a new version."""
+        while window.count(new.epoch) >= MAX_HEADERS:
+            oldest = next(window.between((new.epoch, 0), (new.epoch + 1, 0)))
+            if oldest in self._set:
+                return
+            self.forget(new.stream, [oldest])
+
+    def _place(self, window: Window, name: bytes) -> None:
+        """Put a header into the sets in which it belongs now."""
+        header, signed = window.headers[name], self._signed[name]
+        is_recent, expired = window.is_recent(header), self._expired.setdefault(header.stream, {})
+        self.put(name, signed if is_recent else None)
+        self.by_number.put(name, signed if window.is_recent(header, by_number=True) else None)
+        if is_recent:
+            expired.pop(name, None)
+        elif header.subject is Subject.OPENING or self.wants_expired is None:
+            self.forget(header.stream, [name])
+        else:
+            expired[name] = header
 
     def _is_current(self, header: Header) -> bool:
         return header.epoch == self.streams[header.stream].epoch
@@ -395,6 +424,7 @@ class Gossip(NodeTable):
         self._announce(own, first=True)
         self._bodies[name] = (kind, data)
         del self._lacking[name]
+        self._origins.update(_origins(body))
         match body:
             case Opening():
                 self.openings[name] = body
@@ -413,19 +443,12 @@ class Gossip(NodeTable):
         if known is None or order > (self.manifests[known].epoch, self.manifests[known].version, known):
             self._heads[stream] = name
 
-    def _prune(self, stream: str) -> None:
-        """Drop the headers that the newest manifest has pushed out of the window."""
-        headers, newest = self._headers[stream], self._newest[stream]
-        for epoch in sorted(newest)[:-2]:
-            del newest[epoch]
-        self._drop_headers(stream, [name for name, header in headers.items() if not _kept(header, newest)])
-
-    def _drop_headers(self, stream: str, names: list[bytes]) -> None:
+    def forget(self, stream: str, names: Iterable[bytes]) -> None:
+        """Drop the expired or deleted headers with these digests, and their bodies."""
         for name in names:
-            header = self._headers[stream].pop(name)
-            self._held[stream, header.epoch] -= 1
-            if not self._held[stream, header.epoch]:
-                del self._held[stream, header.epoch]
+            header = self._windows[stream].remove(name)
+            self._expired[stream].pop(name, None)
+            del self._signed[name]
             self._remove(name)
             rivals = self._rivals.pop(header.digest, set())
             rivals.discard(header)
@@ -445,24 +468,22 @@ class Gossip(NodeTable):
         opening, manifest = self.openings.pop(name, None), self.manifests.pop(name, None)
         transition = self.transitions.pop(name, None)
         self._routes.get(stream, {}).pop(name, None)
+        self._origins -= Counter(_origins(opening or transition))
         self._dropped.append((name, opening or manifest or transition))
         if self._heads.get(stream) == name:
             del self._heads[stream]
             for other in [other for other, each in self.manifests.items() if each.stream == stream]:
                 self._find_head(stream, other)
 
+    def _add(self, name: bytes, kind: ObjectKind, data: bytes) -> None:
+        self.put(name, (kind, data))
+        self.by_number.put(name, (kind, data))
+
     def _remove(self, name: bytes) -> None:
-        super()._remove(name)
+        self.put(name, None)
+        self.by_number.put(name, None)
         self._dropped.append((name, None))
 
 
-def _kept(header: Header, newest: Mapping[int, Header]) -> bool:
-    """Whether `header` still matters, `newest` being the newest manifest header of each epoch of its stream."""
-    epochs = sorted(newest)[-2:]
-    if not epochs or header.epoch > epochs[-1]:
-        return True  # a new epoch that has no manifest yet
-    if header.subject is Subject.OPENING:  # the newest version's stays for its chunk assignment
-        return header.epoch == epochs[-1] and header.version >= newest[header.epoch].version
-    if header.epoch in epochs:
-        return header.version > newest[header.epoch].version - WINDOW
-    return header.subject is Subject.MANIFEST and (len(epochs) < 2 or header.epoch > epochs[0])
+def _origins(body: Body | None) -> list[bytes]:
+    return [part.node for part in body.parts] if isinstance(body, Opening | Transition) else []

@@ -22,7 +22,7 @@ from ..gossip.topology import FULL_MESH, Topology, label_of
 from ..ids import digest, matches_stream, short
 from ..rng import Rng
 from ..scheduler.downloader import Downloader
-from ..wire.manifest import FOLLOWERS_REVISION, Beacon, NodeRecord, Revocation
+from ..wire.manifest import COUNTING_REVISION, FOLLOWERS_REVISION, Beacon, NodeRecord, Revocation
 from ..wire.messages import (
     PROTOCOL_VERSION,
     BlockReject,
@@ -51,6 +51,7 @@ from .block_transfer import BlockTransfer
 from .effects import Dial, Effect, Hangup, Rival, Send, SiteFound
 from .peer import PeerState
 from .peer_score import PeerScores
+from .record_expiry import RecordExpiry
 
 TICK_S: Final = 1.0
 SILENT_S: Final = 6.0
@@ -121,6 +122,9 @@ class Swarm:
             rng,
             self.node,
         )
+        self.expiry = RecordExpiry(self.gossip, self.downloader.inventory.patches, self.node, self.follows)
+        self.gossip.wants_expired = self.expiry.wants
+        self._anti_entropy.needed_by_peers = self.expiry.needed_by_peers
         self.reports = ReportTree(self.gossip, self.peers, self._effects.append, self.node)
         self.assembling: dict[bytes, Callable[[bytes, NewChunks], None]] = {}
         """By publish ID, what takes a node's ID and its new chunks during a sharded publish on this head."""
@@ -138,6 +142,11 @@ class Swarm:
     def follows(self, stream: str) -> bool:
         """Whether this node follows `stream`."""
         return matches_stream(self.settings.follow, stream)
+
+    def has_old_followers(self, stream: str) -> bool:
+        """Whether some follower of `stream` runs a release whose gossip window counts version numbers."""
+        records = (each for each in self.gossip.nodes.values() if each.revision < COUNTING_REVISION)
+        return any(not each.unlisted and matches_stream(each.follow, stream) for each in records)
 
     def effects(self) -> list[Effect]:
         """Return and clear the pending effects, in order."""
@@ -430,6 +439,7 @@ class Swarm:
             elif now_s - peer.heard_at_s > QUIET_S or now_s - peer.pinged_at_s > _rtt_fresh_s(peer, now_s):
                 self._ping(peer, now_s)  # one side's ping is traffic for both, so the other need not ping
         self.scores.expire(frozenset(peer.node for peer in self.peers.values()), now_s)
+        self.expiry.tick()
         self._anti_entropy.tick(now_s)
         self.downloader.tick(now_s)
         self.blocks.tick(now_s)

@@ -21,12 +21,15 @@ MAX_CHECKS: Final = 64
 MAX_KINDS: Final = 512
 MAX_CAUSE: Final = 200
 MAX_RELEASE: Final = 32
+MAX_MIRROR_URL: Final = 512
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
 FOLLOWERS_REVISION: Final = 3
 """From this revision on, a node heeds `NodeRecord.follow` when it chooses neighbors and offers chunks."""
-REVISION: Final = 3
+COUNTING_REVISION: Final = 4
+"""From this revision on, a node's gossip window counts versions instead of version numbers."""
+REVISION: Final = 4
 """This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
 connection on a message type that it does not know."""
 
@@ -353,7 +356,7 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
         return self.epoch, self.version
 
 
-class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):
+class MirrorRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The location of a stream in a mirror, and the key that encrypts its signed records there.
 
     Signed by the publisher and sent only to members, because anyone who has it can read the weights from the mirror.
@@ -366,6 +369,10 @@ class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):
     """The number of keys revoked in the cluster at signing. Each revocation gives the mirror a new key."""
     place: Attempt
     key: Key
+    url: Annotated[str, msgspec.Meta(max_length=MAX_MIRROR_URL)] = ""
+    """The head's `mirror.url`, for nodes that have none. It holds no credentials."""
+    salt: Counter = 0
+    """Gives the record a larger digest than the one that it replaces."""
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):

@@ -114,11 +114,13 @@ async def test_a_stream_that_began_with_a_base_rolls_back_from_it(root, run, tmp
 
 async def test_a_pin_outlasts_retention_the_gossip_window_and_a_restart(root, run, monkeypatch):
     monkeypatch.setattr("patchswarm.protocol.gossip.state.WINDOW", 4)
+    monkeypatch.setattr("patchswarm.protocol.chain.snapshot_policy._FAR", 3)
     async with head_of(root, retain_versions=2) as head:
         await run.publish(head, 3)
         assert (await call(head, "pin", 2)).pinned
         await run.publish(head, 6)
     async with Single(head.home, head.config).running() as head:
+        await until(lambda: min(head.driver.view.published("qwen")) == 6)
         assert [(each.version, each.pinned) for each in await call(head, "versions")][-2:] == [(6, False), (2, True)]
         await run.check(head, 2)
         await call(head, "rollback", 2)

@@ -1,13 +1,17 @@
 """A head with the default settings and no host loses its memory, and still has every version."""
 
 import shutil
+from unittest.mock import AsyncMock
 
 import pytest
 from daemon.publish.test_baseline import STREAM, contents, rig  # noqa: F401
-from daemon.single import member_of, until
+from daemon.single import Single, member_of, until
 from support.checkpoints import stepped, write
 
+from patchswarm.daemon.publish.snapshots import Snapshots
+from patchswarm.protocol.gossip import state
 from patchswarm.protocol.swarm.effects import Dropped
+from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.patch.encoder import PatchEncoder
 
@@ -61,3 +65,46 @@ async def test_a_chunk_that_is_named_before_its_deletion_runs_stays(rig):
         head.node._take(Dropped(b"", (layout, orphan)))
         await until(lambda: not head.store.has(orphan))
         assert head.store.has(layout)
+
+
+async def test_versions_with_distant_numbers_survive_without_another_snapshot(rig):
+    async with rig.running():
+        first, second = await step(rig, version=2000), await step(rig, version=4000)
+    reboot(rig)
+    async with rig.running() as head:
+        await serves(rig, 4000, second)
+        await head.node.service.history.pin(STREAM, 2000)
+        assert contents(head.home.root / "pins" / STREAM / "1-2000/files") == first
+        assert [each.version for each in rig.patches(Route.FULL)] == [2000]
+
+
+async def test_the_chain_outlasts_the_window_while_snapshots_fail(rig, monkeypatch):
+    monkeypatch.setattr(state, "WINDOW", 3)
+    monkeypatch.setattr(Snapshots, "_make", AsyncMock(side_effect=StorageError("input/output error")))
+    async with rig.running() as head:
+        for _ in range(6):
+            files = await step(rig)
+        head.driver.swarm.expiry.tick()
+    shutil.rmtree(rig.slots.directory.resolve())
+    async with rig.running():
+        await serves(rig, 6, files)
+
+
+async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records(rig, monkeypatch):
+    monkeypatch.setattr(state, "WINDOW", 3)
+    async with rig.running(full_every=4) as head:
+        async with member_of(head, rig.root, rebuild="on_demand", slots=1) as host:
+            for version in (2000, 4000, 6000):
+                files = await step(rig, version=version)
+                assert await host.node.service.wait(STREAM, version, 30)
+        for _ in range(5):
+            await step(rig)
+        await until(lambda: rig.patches(Route.FULL)[-1].version > 6000)
+        records = [(kind, data) for kind, _, data in head.driver.swarm.gossip.durable()]
+    async with Single(host.home, host.config).running() as again:
+        again.driver.learn(records)
+        await until(lambda: 6001 not in again.driver.view.published(STREAM))
+    async with Single(host.home, host.config).running() as again:
+        assert again.node.service.status(STREAM).files.pending_steps == 2
+        async with again.node.service.open_version(STREAM, 6000) as opened:
+            assert contents(opened.path) == files

@@ -162,7 +162,8 @@ async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 3 versions behind"
 
 
-async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_gossip_forgets_the_slots_version(pair, root):
+async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_older_releases_forget_the_slot(pair, root):
+    pair.host.driver.swarm.has_old_followers = lambda _: True
     await pair.step()
     await pair.head.publish(
         STREAM, write(root / "far", stepped(pair.tensors, pair.random, 0.001), shards=2), version=600

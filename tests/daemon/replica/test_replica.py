@@ -294,10 +294,11 @@ async def test_a_large_catalog_is_reloaded_and_its_old_objects_are_deleted(root,
         head.driver.publish(kind, data)
         for number in range(1, window + 60):
             made = publisher.version(number, node=head.driver.node, source=source, chunks=1, size=20)
-            source = made.digest
+            source = made.digest if number % 100 else b""
             objects += [*made.begin(), *made.end()]
         for kind, data in objects:
             head.driver.publish(kind, data)
+        await until(lambda: not head.driver.swarm.gossip.expired(publisher.stream))
         await until(lambda: in_catalog(head) == known(head))
         home, config, before = head.home, head.config, head.driver.swarm.gossip.head(publisher.stream)
     async with Single(home, config).running() as again:

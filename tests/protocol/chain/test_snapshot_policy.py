@@ -132,3 +132,30 @@ def test_who_began_whole_and_lost_every_way_in_gets_a_full_one():
     assert stream.way_from() is None
     stream.look()
     assert stream.made == [(stream.version, Anchor(Route.FULL, b""))]
+
+
+@pytest.mark.parametrize("first", [Route.FULL, Route.BASE])
+@pytest.mark.parametrize("every", [0, 7])
+def test_gaps_in_the_numbers_change_nothing_unless_an_older_release_follows(first, every):
+    stream = Stream(anchor_every=every, full_every=every)
+    stream.publish(first, size=10_000)
+    for _ in range(WINDOW):
+        stream.publish()
+        spread, version = [replace(each, version=2000 * each.version) for each in stream.known], 2000 * stream.version
+        due = due_anchors(stream.head, stream.version, stream.known, frozen=None, **stream.options)
+        assert due_anchors(stream.head, version, spread, frozen=None, **stream.options) == due
+        assert len(due_renewals((1, version), spread)) == len(due_renewals((1, stream.version), stream.known))
+        assert len(due_renewals((1, version), spread, by_number=True)) == (first is Route.BASE)
+        if stream.version > 2:
+            assert due_anchors(stream.head, version, spread, frozen=None, by_number=True, **stream.options)
+        stream.look()
+    assert stream.made
+
+
+def test_a_snapshot_is_due_once_its_epoch_has_left_the_window():
+    stream = Stream(anchor_every=0, full_every=0)
+    stream.publish(Route.FULL, size=10_000)
+    for stream.publisher.epoch in (2, 3):
+        stream.publish()
+        stream.look()
+    assert stream.made == [(3, Anchor(Route.FULL, b""))]

@@ -243,7 +243,7 @@ def test_objects_far_behind_the_head_are_forgotten_everywhere(monkeypatch):
     world = World()
     head, *_ = world.fleet(a=1, b=1)
     world.run(3)
-    versions = [world.publish(head, chunks=2) for _ in range(6)]
+    versions = [world.publish(head, chunks=2, **({"source": b""} if at == 3 else {})) for at in range(6)]
     world.until(lambda: world.all_have(versions[-1], [head]), 20)
     world.run(5)
     old = versions[:3]
