@@ -109,9 +109,9 @@ class RamFolder:
                 self._unlock()
 
     def check_disk(self) -> None:
-        """Raise NoSpaceError unless the disk has room for the folder, and a tenth more."""
+        """Raise NoSpaceError unless the disk has room for the folder, and a little more."""
         size_bytes = sum(path.lstat().st_size for path in self.path.rglob("*"))
-        if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.1:
+        if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.01:
             raise NoSpaceError(f"{self.path.parent} has {free_bytes} bytes free, too few for {size_bytes} from RAM")
 
     def free(self) -> None:

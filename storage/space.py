@@ -6,10 +6,22 @@ import sys
 import threading
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 from .errors import NoSpaceError
 from .files import Files
+
+JOURNAL_SHARE: Final = 0.1
+"""The room beside a copy that is updated in place, in model sizes, for its undo journal and for deltas."""
+
+CHUNKS_SHARE: Final = 1.25
+"""The room for a snapshot, which may be as large as the model, and the steps after it."""
+
+DISK_SHARE: Final = 1 + JOURNAL_SHARE + CHUNKS_SHARE
+"""What one stream needs on the disk of a home."""
+
+SLACK_SHARE: Final = 0.05
+"""The least room for steps that makes a snapshot worth keeping."""
 
 
 class Reservation:
@@ -46,7 +58,7 @@ class Space:
 
     def __init__(self, files: Files | None = None, margin_bytes: int = 16 * 1024 * 1024) -> None:
         self._files = files or Files()
-        self._margin_bytes = margin_bytes
+        self.margin_bytes = margin_bytes
         self._lock = threading.Lock()
         self._reserved: dict[int, int] = {}
 
@@ -64,9 +76,13 @@ class Space:
 
     def free_bytes(self, folder: Path) -> int:
         """Bytes that could be reserved now on the file system of `folder`."""
+        return max(self.balance_bytes(folder), 0)
+
+    def balance_bytes(self, folder: Path) -> int:
+        """The same, but negative by what the margin and the reservations lack."""
         device = self._files.stat(folder).st_dev
         with self._lock:
-            return max(self._free_bytes(folder, device), 0)
+            return self._free_bytes(folder, device)
 
     def give_back(self, device: int, size_bytes: int) -> None:
         """What `Reservation` says."""
@@ -74,7 +90,7 @@ class Space:
             self._reserved[device] -= size_bytes
 
     def _free_bytes(self, folder: Path, device: int) -> int:
-        return self._files.free_bytes(folder) - self._reserved.get(device, 0) - self._margin_bytes
+        return self._files.free_bytes(folder) - self._reserved.get(device, 0) - self.margin_bytes
 
 
 class SetAside:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from ...storage.files import Files
 from ...storage.slots.disk.root import check_fit, slot_count
+from ...storage.space import CHUNKS_SHARE, JOURNAL_SHARE
 from ..errors import BadInputError
 from .schema import Storage
 from .units import format_size
@@ -19,9 +20,9 @@ def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool,
     """
     for storage in (Storage(), Storage(slots=1)):
         copies = slot_count(storage.slots, is_head=is_head)
-        size_bytes = model_bytes + (model_bytes // 10 if copies == 1 else 0)  # an in-place update keeps an undo journal
-        problems = check_fit(slot_dir, home, size_bytes, copies, storage.memory_limit, files)
-        problems = problems or _check_free(slot_dir, home, size_bytes, copies, files or Files())
+        journal_bytes = int(JOURNAL_SHARE * model_bytes) if copies == 1 else 0
+        problems = check_fit(slot_dir, home, model_bytes, copies, storage.memory_limit + journal_bytes, files)
+        problems = problems or _check_free(slot_dir, home, model_bytes, copies, files or Files())
         if not problems:
             return storage.slots
     raise BadInputError("; ".join(problems), remedy="choose another --slot-dir or --home, or raise the memory limit")
@@ -46,6 +47,7 @@ def _existing(path: Path) -> Path:
 def _check_free(slot_dir: Path, home: Path, model_bytes: int, copies: int, files: Files) -> list[str]:
     """Check the space that is free now, which the slots share with the chunks if both are on one file system."""
     slots, chunks = _existing(slot_dir), _existing(home)
-    need = copies * model_bytes + (model_bytes * 5 // 4 if slots.stat().st_dev == chunks.stat().st_dev else 0)
+    share = max(copies, 1 + JOURNAL_SHARE) + (CHUNKS_SHARE if slots.stat().st_dev == chunks.stat().st_dev else 0)
+    need = int(share * model_bytes)
     free = files.free_bytes(slots)
     return [f"{slot_dir} has {format_size(free)} free, but this model needs {format_size(need)}"] if need > free else []

@@ -7,18 +7,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from ...protocol.chain.durability import Holding, find_recipe
 from ...protocol.chain.snapshot_policy import registered_bases
 from ...protocol.ids import digest
 from ...protocol.wire.layout import Layout
-from ...protocol.wire.manifest import Route, Transition
+from ...protocol.wire.manifest import Transition
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import BaseSource, verify_base
 from ...storage.errors import BaseDiffersError, StorageError
 from ...storage.files import Files
+from ...storage.slots.disk.page_cache import write_back
 from ..config.schema import Stream
 from ..replica.copies import Copy
 from ..replica.replica import Replica
@@ -73,20 +76,25 @@ class Bases:
         """Return whether the stream has a base."""
         return bool(registered_bases(self._routes()))
 
-    def stranded(self, lost: Collection[bytes]) -> dict[bytes, int]:
-        """Return the versions, by manifest digest, that can be rebuilt only from the bases in `lost`."""
+    def stranded(self, lost: Collection[bytes], versions: Iterable[bytes]) -> bytes | None:
+        """Return the first of these manifests that the stored patches give only from the bases in `lost`."""
         if not lost:
-            return {}
-        routes = self._routes()
-        reached = {b"", *(each for each in registered_bases(routes) if each not in lost)}
-        manifests = self._context.driver.swarm.gossip.manifests
-        stranded = {each: manifests[each].version if each in manifests else 0 for each in lost}
-        for patch in sorted(routes, key=lambda each: (each.epoch, each.version)):
-            if patch.kind is not Route.BASE and patch.source in reached:
-                reached.add(patch.target)
-            elif patch.kind is not Route.BASE and patch.source in stranded:
-                stranded[patch.target] = patch.version
-        return {name: version for name, version in stranded.items() if name not in reached}
+            return None
+        driver, stream = self._context.driver, self._replica.stream
+        stored, intact = driver.view.complete(stream), registered_bases(self._routes()).keys() - lost
+        attempts, reached = {each.attempt for each in stored}, set[bytes]()
+        for name in (each for each in versions if each not in reached):
+            if recipe := find_recipe([name], stored, {driver.node: Holding(intact, attempts)}):
+                reached.update(patch.target for patch in recipe.chain)
+            elif find_recipe([name], stored, {driver.node: Holding(lost, attempts)}):
+                return name
+        return None
+
+    def sync(self, manifest: bytes) -> None:
+        """Make the files of an intact base survive a power cut. This blocks."""
+        if directory := self.directory(manifest):
+            with suppress(OSError):  # a read-only file system may refuse, and has nothing to write
+                write_back(Files(), directory, self._layouts[manifest])
 
     def _routes(self) -> list[Transition]:
         return self._context.driver.swarm.gossip.routes(self._replica.stream)

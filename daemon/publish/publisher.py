@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,21 +18,26 @@ from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.reader import Source, scan
+from ...storage.errors import NoSpaceError
 from ...storage.slots.manager import Slot
 from ..config.home import TOKENS
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..pki.identity import Identity
 from ..replica.replica import Replica
-from .baseline import BaselinePlacement
 from .bases import remember_base
 from .context import PublishContext, signed
 from .restore_guard import wait_for_metadata, wait_for_peers
+from .snapshots import Snapshots
 from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
 _RUN_UP: Final = 2**62
 """Only a stolen key counts this far. The next epoch then starts again at version 1."""
+
+_ROOM_TRIES: Final = 3
+"""A publish may wait for a snapshot, delete old patches, and delete the chain."""
+_AS_SNAPSHOT: Final = "the version was sent as a snapshot, because the head's disk lacks room for so large a step"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +55,7 @@ class Publisher:
     """Publishes versions on the head.
 
     `replica` returns a stream's replica, creating it if needed. `make_way` stops background work on its slots.
-    `before_publish` runs before a publish touches them.
+    `before_publish` runs before a publish touches them. `snapshots` returns what keeps a stream within its disk.
     """
 
     def __init__(
@@ -60,9 +65,9 @@ class Publisher:
         replica: Callable[[str], Replica],
         make_way: Callable[[str], Awaitable[bool]],
         before_publish: Callable[[str], Awaitable[None]] | None = None,
-        baselines: BaselinePlacement | None = None,
+        snapshots: Callable[[str], Snapshots | None] = lambda _stream: None,
     ) -> None:
-        self._baselines = baselines
+        self._snapshots = snapshots
         self._before_publish = before_publish
         self._identity = identity
         self._context = context
@@ -100,17 +105,17 @@ class Publisher:
                 if check is not None:
                     await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
-                replica = self._replica(stream)
+                replica, snapshots = self._replica(stream), self._snapshots(stream)
 
-                async def attempt(*, may_repair: bool) -> Published:
+                async def attempt(*, may_repair: bool, as_snapshot: bool) -> Published:
                     await replica.gate.verified()
                     if self._before_publish is not None:
                         await self._before_publish(stream)
-                    if self._baselines is not None:
-                        await self._baselines.settle(replica, source.layout.size, is_base=register_only)
                     async with replica.building_lock:
+                        if snapshots is not None:
+                            await snapshots.baseline.settle(source.layout.size, is_base=register_only)
                         replica.gate.publish_advanced()
-                        parent = self._parent(stream, replica)
+                        parent = None if as_snapshot else self._parent(stream, replica)
                         checks, sums = self._noted(stream, parent)
                         draft = Draft(
                             stream,
@@ -125,6 +130,7 @@ class Publisher:
                             streamed,
                             sums,
                             may_repair=may_repair,
+                            max_patch_bytes=await snapshots.baseline.patch_limit() if snapshots and parent else None,
                         )
                         making = VersionEncoder(
                             self._context, draft, replica, key, progress, partial(self._make_way, stream)
@@ -133,17 +139,38 @@ class Publisher:
                         self._last[stream] = made.slot.manifest, made.checks, made.sums
                         return made
 
-                try:
-                    made = await attempt(may_repair=replica.repair_with is not None)
-                except RepairFirstError as error:
-                    assert replica.repair_with is not None
-                    await self._make_way(stream)
-                    await replica.repair_with(error.blocks)
-                    made = await attempt(may_repair=False)
+                with replica.failures.publishing():
+                    made = await self._retrying(attempt, replica, source.layout.size)
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
                 remember_base(self._context.catalog, made.slot.manifest, directory, made.slot.layout)
             return made
+
+    async def _retrying(
+        self, attempt: Callable[..., Awaitable[Published]], replica: Replica, size_bytes: int
+    ) -> Published:
+        """Publish, and try again after a repair of the parent, and for as long as room can be made."""
+        may_repair, as_snapshot, snapshots = replica.repair_with is not None, False, self._snapshots(replica.stream)
+        tries = _ROOM_TRIES
+        while True:
+            try:
+                made = await attempt(may_repair=may_repair, as_snapshot=as_snapshot)
+            except RepairFirstError as error:
+                assert replica.repair_with is not None
+                await self._make_way(replica.stream)
+                await replica.repair_with(error.blocks)
+                may_repair = False
+            except NoSpaceError:
+                if snapshots is None:
+                    raise
+                tries -= 1
+                if tries >= 0 and (await snapshots.wait() or await snapshots.baseline.relieve(size_bytes)):
+                    continue
+                if as_snapshot or await snapshots.baseline.patch_limit() is None:
+                    raise
+                as_snapshot = True
+            else:
+                return replace(made, warnings=(*made.warnings, _AS_SNAPSHOT)) if as_snapshot else made
 
     @asynccontextmanager
     async def reserve(self, stream: str, version: int | None = None) -> AsyncIterator[Reservation]:
@@ -247,7 +274,9 @@ class Publisher:
         mark = self._context.mark(stream)
         record = self._context.driver.swarm.gossip.streams.get(stream)
         announced = self._context.driver.swarm.gossip.head_header(stream)  # a restored head may lack its manifest
-        reached = max((each.epoch for each in (mark, announced) if each is not None), default=0)
+        epoch, lost = self._context.driver.signed_before.get(stream, (0, 0))  # only its mirror may remember that one
+        lost = lost if record is not None and epoch == record.epoch else 0
+        reached = epoch if lost else max((each.epoch for each in (mark, announced) if each is not None), default=0)
         if self._context.driver.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
             return self._first_of_epoch(stream, asked)
         if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
@@ -255,7 +284,7 @@ class Publisher:
                 f"version {mark.version} of {stream} was committed here, but its manifest is missing "
                 "(was the catalog rebuilt?): connect this node to a peer that has it, then publish again"
             )
-        newest = announced.version if announced else _FIRST_VERSION - 1
+        newest = max(announced.version if announced else _FIRST_VERSION - 1, lost)
         if newest >= _LAST_VERSION:
             raise RefusedError(
                 f"stream {stream} has reached version {newest}, the maximum: unless you published it, "
@@ -263,7 +292,7 @@ class Publisher:
             )
         if asked is None:
             return newest + 1
-        if announced is not None and asked <= newest:
+        if (announced is not None or lost) and asked <= newest:
             raise NotRisingError(
                 f"version {asked} of {stream} is not above the latest, {newest}: give a higher one, or none to "
                 f"get {newest + 1}",

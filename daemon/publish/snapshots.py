@@ -1,9 +1,9 @@
 """Encode snapshots and cumulative patches in the background, so that late joiners have a short chain.
 
 The work pins the slot that it reads. The first version of a cumulative patch is a base, or is made from that slot and
-the steps. A publish that finds no free slot waits for a running snapshot, which would otherwise never finish under
-constant publishing. It cancels a cumulative patch once, and waits for the retry. Work that a publish is not expected to
-wait for runs at the lowest priority.
+the steps. A publish that finds no free slot or no room waits for a running snapshot, which would otherwise never finish
+under constant publishing. It cancels a cumulative patch once, and waits for the retry. Work that a publish is not
+expected to wait for runs at the lowest priority.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import contextlib
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -32,10 +32,10 @@ from ...protocol.chain.snapshot_policy import (
 )
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest, short
-from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
-from ...protocol.wire.manifest import Opening, OpeningPart, Route, Transition, TransitionPart
+from ...protocol.wire.encryption import ChunkSealer
+from ...protocol.wire.manifest import Opening, OpeningPart, Route, Transition
 from ...storage.checkpoint.base import BaseSource
-from ...storage.errors import BaseDiffersError, StorageError
+from ...storage.errors import BaseDiffersError, NoSpaceError, StorageError
 from ...storage.files import Files
 from ...storage.patch.encoder import DiffResult, DiffStoppedError, PatchEncoder, StoredChunk
 from ...storage.patch.sources import HeldSlot, Parent
@@ -44,9 +44,11 @@ from ...storage.space import Reservation
 from ..config.schema import Stream
 from ..replica.building.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
+from ..replica.upkeep.maintenance import Maintenance
 from ..replica.upkeep.retention import STEPS_SHARE
 from ..runtime.threads import finish
 from .announcement import Announcer
+from .baseline import BaselinePlacement
 from .bases import Bases
 from .chunk_sizing import plan_sizes
 from .context import PublishContext
@@ -62,7 +64,7 @@ RETRY_S: Final = 30.0
 """After an anchor that failed for another reason than a publish."""
 
 LOST_CHAIN_S: Final = 60.0
-"""How long peers get to offer a chain to the latest version that this node lacks, before a snapshot replaces it."""
+"""How long peers get to send back the lost chunks of the chain to the latest version, before a snapshot replaces it."""
 
 _BASE_CHECK_S: Final = 5.0
 """How often the directories of bases are checked while rollbacks depend on them."""
@@ -89,7 +91,7 @@ async def _within(event: asyncio.Event, timeout_s: float | None) -> bool:
 class Snapshots:
     """Creates the snapshots and cumulative patches of one stream on its head node. `run` is its task.
 
-    `reserve` reserves disk space for their chunks, so that background work never fills the disk.
+    `reserve` reserves disk space for their chunks, so that background work never fills the disk. `upkeep` frees some.
     """
 
     def __init__(
@@ -100,10 +102,12 @@ class Snapshots:
         options: Stream,
         is_busy: Callable[[], bool],
         reserve: Callable[[int], Reservation],
+        upkeep: Maintenance | None = None,
     ) -> None:
         self._replica = replica
+        self._stream = replica.stream
         self._context = context
-        self._announcer = Announcer(context, key)
+        self._key = key
         self._options = options
         self._is_busy = is_busy
         self._reserve = reserve
@@ -112,6 +116,8 @@ class Snapshots:
         self._lost: set[bytes] = set()  # bases whose files are not where they were
         self._metadata = LostMetadata(context, replica.slots)
         self._bases = Bases(context, replica, options)
+        self.baseline = BaselinePlacement(context, replica, self._bases, upkeep)
+        self._shortage = ""
         self._lost_bases: dict[bytes, str] = {}
         self._making = asyncio.Lock()
         self._working: _Work | None = None
@@ -136,9 +142,12 @@ class Snapshots:
                 self._was_cancelled, self._tried, wait_s = True, (0, 0), BUSY_S
                 _log.info("cumulative patch postponed for a publish", stream=self._replica.stream)
             except (StorageError, ProtocolError, OSError) as error:
-                _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
+                self._warn(error)
                 wait_s = RETRY_S
             await _within(changed, wait_s)
+
+    def _warn(self, error: Exception) -> None:
+        _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
 
     def _drop_frozen(self) -> None:
         """Free the third slot in which releases up to 0.3.0 kept the start of the next cumulative patch."""
@@ -158,23 +167,27 @@ class Snapshots:
         work = self._working
         if work is None:
             return self._release_saved()
-        if work.anchor.kind is Route.FULL or self._was_cancelled:
+        if not self._may_cancel(work):
             _log.info("publish waits for a snapshot", stream=self._replica.stream, kind=work.anchor.kind.name.lower())
         else:
             work.stop.set()
         await work.ended.wait()
         return True
 
+    def _may_cancel(self, work: _Work) -> bool:
+        return work.anchor.kind is Route.SKIP and not (self._was_cancelled or self.baseline.gave_up_chain)
+
     async def before_publish(self) -> None:
-        """Save a version from being overwritten if its base is gone, so that it can be rolled back to.
+        """Make room, and save a version from being overwritten if its base is gone, so that it can be rolled back to.
 
         A cumulative patch that would make the publish copy the model is cancelled, once.
         """
         work = self._working
-        if work and work.anchor.kind is Route.SKIP and self._replica.slots.keeps_one and not self._was_cancelled:
+        if work and self._replica.slots.keeps_one and self._may_cancel(work):
             await self.give_way()
         try:
-            if self._replica.slots.count == 1:
+            await self._make_room()
+            if self._replica.slots.lacks_second:
                 await self._replace_lost_base()
             elif self._saved is None and self._bases.any():
                 _, self._lost_bases = await self._bases.check()
@@ -182,7 +195,25 @@ class Snapshots:
                     self._replica.slots.inventory.pin(slot)
                     self._saved = slot
         except (StorageError, ProtocolError, OSError) as error:  # the new version matters more
-            _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
+            self._warn(error)
+
+    async def _make_room(self) -> None:
+        """Wait for work that leaves a publish no room, and replace a chain that has filled the disk."""
+        slots = self._replica.slots
+        if (current := slots.current()) is None:
+            return
+        copies = (not slots.folder.is_in_ram) + (self._working is None)  # the publish's, and an unreserved snapshot
+        if self._making.locked() and await self.baseline.lacks(current, copies * current.layout.size):
+            _log.info("publish waits for a snapshot, because the disk lacks room for both", stream=slots.stream)
+            await self.wait()
+        if await self.baseline.is_short(current):
+            await self._make(await self._chain_start(current), current)
+
+    async def wait(self) -> bool:
+        """Wait until the running work has ended and its patch counts. Returns whether there was any."""
+        was_making = self._making.locked()
+        async with self._making:
+            return self._release_saved() or was_making
 
     def _release_saved(self) -> bool:
         saved, self._saved = self._saved, None
@@ -192,10 +223,15 @@ class Snapshots:
         return saved is not None
 
     def problem(self, retained_versions: int) -> str | None:
-        """Say if a lost base may put one of the last `retained_versions` versions beyond the reach of a rollback."""
-        current, newest = self._replica.newest(), max(self._bases.stranded(self._lost_bases).values(), default=None)
-        if current is None or newest is None or newest <= current.version - retained_versions:
+        """Say if the disk is too small, or a lost base puts one of the last `retained_versions` beyond a rollback."""
+        if self._shortage or not self._lost_bases:
+            return self._shortage or None
+        manifests = self._context.driver.swarm.gossip.manifests
+        own = [(each.epoch, each.version, name) for name, each in manifests.items() if each.stream == self._stream]
+        retained = (name for *_, name in sorted(own, reverse=True)[:retained_versions])
+        if (name := self._bases.stranded(self._lost_bases, retained)) is None:
             return None
+        newest = manifests[name].version
         return f"a rollback may not reach versions up to {newest}, because {min(self._lost_bases.values())}"
 
     # -- what is due ----------------------------------------------------------------------------------------
@@ -206,16 +242,18 @@ class Snapshots:
         await self._bases.lend()
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()
-        if current is None or self._is_busy():
-            return False
+            if current is None or self._is_busy():
+                return False
+            if recipe := await self.baseline.chain(current):
+                await self.baseline.rely_on(recipe)
         if self._metadata.is_missing(current):
             if into := await self._metadata.recreate(current):
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
+        for base in due_renewals(current.order, self._context.driver.swarm.gossip.routes(replica.stream)):
+            self._renew(base, current)
         await self._replace_lost_base()
         routes = self._context.driver.view.entry_patches(replica.stream)
-        for base in due_renewals(current.order, routes):
-            self._renew(base, current)
         held = self._held_by_users()
         has_users = held is None or not held.isdisjoint((b"", *registered_bases(routes)))
         due = due_anchors(
@@ -227,45 +265,52 @@ class Snapshots:
             anchor_every=self._options.anchor_every,
             full_every=self._options.full_every,
         )
-        snapshot = Anchor(Route.FULL, b"")
-        if self._is_chain_lost(current, routes) and snapshot not in due:
-            due.insert(0, snapshot)
+        is_lost = self._is_chain_lost(has_chain=bool(recipe or await self.baseline.chain(current)))
+        if is_lost or await self.baseline.is_short(current):
+            due.insert(0, await self._chain_start(current))
+        elif not due:
+            self._shortage = ""
         for anchor in dict.fromkeys(due):
             latest = replica.current()
             if latest is None or latest.manifest != current.manifest or self._is_busy():
                 return False  # the rest is decided again for the next version
             await self._make(anchor, current)
-            if anchor == snapshot and self._chain_lost_s is not None:
-                self._chain_lost_s = time.monotonic() + RETRY_S  # it counts only once the swarm has read its index
         return self._chain_lost_s is None
 
     async def _replace_lost_base(self) -> None:
         """Make a snapshot of the oldest version in a slot that could only be rebuilt from a base that is gone."""
         _, self._lost_bases = await self._bases.check()
-        if self._oldest_stranded() is not None:
-            async with self._making:
-                if (slot := self._oldest_stranded()) is not None:
-                    await self._encode_anchor(Anchor(Route.FULL, b""), slot, None)
-        self._release_saved()
+        try:
+            if self._oldest_stranded() is not None:
+                async with self._making:
+                    if (slot := self._oldest_stranded()) is not None:
+                        await self._start_chain(Anchor(Route.FULL, b""), slot, None)
+        finally:
+            self._release_saved()
 
     def _oldest_stranded(self) -> Slot | None:
-        stranded = self._bases.stranded(self._lost_bases)
-        slots = (each for each in self._replica.slots.slots() if each.manifest in stranded)
-        return min((each for each in slots if not (each.twin or each.withdrawn)), key=lambda e: e.order, default=None)
+        slots = {each.manifest: each for each in self._replica.slots.slots() if not (each.twin or each.withdrawn)}
+        return slots.get(self._bases.stranded(self._lost_bases, slots) or b"")
 
-    def _is_chain_lost(self, current: Slot, routes: Iterable[Transition]) -> bool:
-        """Return whether no node has had the chunks of a chain to `current` for LOST_CHAIN_S.
+    def _is_chain_lost(self, *, has_chain: bool) -> bool:
+        """Return whether the chain was deleted for room, or has been missing for LOST_CHAIN_S.
 
-        That happens when the head loses its chunks, or a host takes over. No later version could be rolled back to.
+        That happens when the head loses its chunks, or a host takes over.
         """
-        routing = self._context.driver.swarm.downloader.planner
-        bases = frozenset(registered_bases(routes).keys() - self._lost_bases)
-        if routing.obtainable_chain(current.stream, bases, current.manifest) is not None:
+        if has_chain:
             self._chain_lost_s = None
             return False
         if self._chain_lost_s is None:
             self._chain_lost_s = time.monotonic()
-        return time.monotonic() >= self._chain_lost_s + LOST_CHAIN_S
+        return self.baseline.gave_up_chain or time.monotonic() >= self._chain_lost_s + LOST_CHAIN_S
+
+    async def _chain_start(self, current: Slot) -> Anchor:
+        """Return what begins a new chain: a snapshot, unless the stream has done without one thanks to a base."""
+        routes = self._context.driver.swarm.gossip.routes(current.stream)
+        if any(each.kind is Route.FULL for each in routes) or not (intact := (await self._bases.check())[0]):
+            return Anchor(Route.FULL, b"")
+        bases = registered_bases(routes)
+        return Anchor(Route.SKIP, max(intact, key=lambda name: bases[name].order if name in bases else (0, 0)))
 
     def _held_by_users(self) -> set[bytes] | None:
         """Return the versions of the hosts that could use a cumulative patch, or None if any host may.
@@ -299,14 +344,30 @@ class Snapshots:
         record = msgspec.structs.replace(
             base, epoch=current.epoch, version=current.version, attempt=secrets.token_bytes(16)
         )
-        self._announcer.announce(record)
+        Announcer(self._context, self._key).announce(record)
         _log.info("base renewed", stream=base.stream, base=short(base.target), version=current.version)
 
     async def _make(self, anchor: Anchor, target: Slot, into: Transition | None = None) -> None:
         async with self._making:
-            await self._encode_anchor(anchor, target, into)
+            if anchor.source == target.manifest:
+                return  # the base is the latest version
+            if anchor.kind is Route.FULL or anchor == await self._chain_start(target):
+                await self._start_chain(anchor, target, into)
+            elif not await self.baseline.lacks(target, most_bytes := self._most_bytes(anchor, target)):
+                await self._encode_anchor(anchor, target, into, most_bytes)
 
-    async def _encode_anchor(self, anchor: Anchor, target: Slot, into: Transition | None) -> None:
+    async def _start_chain(self, anchor: Anchor, target: Slot, into: Transition | None) -> None:
+        """Make a patch that takes the place of the old chain, even if that has to go first."""
+        try:
+            most_bytes = await self.baseline.clear_for(target, self._most_bytes(anchor, target))
+            await self._encode_anchor(anchor, target, into, most_bytes)
+        except NoSpaceError as error:
+            self._shortage = str(error)
+            raise
+        self._shortage = ""
+        await self.baseline.chain(target)  # the patch counts once the swarm has read its index
+
+    async def _encode_anchor(self, anchor: Anchor, target: Slot, into: Transition | None, most_bytes: int) -> None:
         view, stream = self._context.driver.view, self._replica.stream
         into = into or view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
@@ -325,9 +386,9 @@ class Snapshots:
             (OpeningPart(self._context.driver.node, key, 0, layout),),
             (),
         )
-        slots = self._replica.slots
+        slots, announcer = self._replica.slots, Announcer(self._context, self._key)
         slots.inventory.pin(target)
-        work = self._working = _Work(anchor, self._most_bytes(anchor, target))
+        work = self._working = _Work(anchor, most_bytes)
         try:
             digests = await asyncio.to_thread(read_digests, self._context.store, into)
             async with contextlib.AsyncExitStack() as stack:
@@ -336,7 +397,7 @@ class Snapshots:
                     return
                 room = stack.enter_context(self._reserve(work.most_bytes))
                 files = HeldSlot(stack.enter_context(slots.hold(target)), needs_digests=not into.checksums)
-                found = await self._encode(files, parent, opening, room, work)
+                found = await self._encode(files, parent, opening, room, work, announcer)
             if anchor.kind is Route.SKIP:
                 self._was_cancelled = False
         finally:
@@ -345,11 +406,11 @@ class Snapshots:
             slots.inventory.unpin(target)
             self._replica.schedule.slot_freed()
         if digest(found.checks) != into.checksums if into.checksums else bytes(found.digests) != digests:
-            await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
+            await asyncio.to_thread(announcer.discard, [made.name for made in found.chunks])
             self._replica.slots.auditor.suspect(target, "some of its blocks were wrong when a snapshot was encoded")
             raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
         self._remember_checks(anchor, target, parent, found)
-        self._announcer.announce(await asyncio.to_thread(self._describe, anchor, target, into, opening, found))
+        await finish(self._sign(announcer, anchor, into, opening, found))
         _log.info(
             "snapshot created",
             stream=target.stream,
@@ -372,7 +433,7 @@ class Snapshots:
         routes = self._context.driver.swarm.gossip.routes(self._replica.stream)
         steps = [each for each in routes if each.kind is Route.STEP]
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None
-        return target.layout.size if way is None else sum(map(size_of, way))
+        return target.layout.size if way is None else min(sum(map(size_of, way)), target.layout.size)
 
     async def _parent(
         self, stack: contextlib.AsyncExitStack, anchor: Anchor, source: Transition, target: Slot
@@ -409,9 +470,15 @@ class Snapshots:
             self._lost.add(anchor.source)
 
     async def _encode(
-        self, files: HeldSlot, parent: Parent | None, opening: Opening, room: Reservation, work: _Work
+        self,
+        files: HeldSlot,
+        parent: Parent | None,
+        opening: Opening,
+        room: Reservation,
+        work: _Work,
+        announcer: Announcer,
     ) -> DiffResult:
-        context, threads = self._context, max(1, self._context.threads // 2)
+        context, slots, threads = self._context, self._replica.slots, max(1, self._context.threads // 2)
         made: list[bytes] = []
 
         def keep(chunk: StoredChunk) -> None:
@@ -434,39 +501,24 @@ class Snapshots:
             job_bytes=job_bytes,
             chunk_bytes=chunk_bytes,
             threads=min(threads, MAX_THREADS) if parent and isinstance(parent.files, EarlierVersion) else threads,
-            nice=self._replica.slots.count > 2 if parent is None else not self._was_cancelled,
+            nice=not slots.lacks_second and (slots.count > 2 if parent is None else not self._was_cancelled),
         )
         diff.stop = work.stop
         try:
             return await finish(asyncio.to_thread(diff.run), diff.stop.set)
         except BaseException:
-            await finish(asyncio.to_thread(self._discard, made))
+            await finish(asyncio.to_thread(announcer.discard, made))
             raise
 
-    def _discard(self, names: list[bytes]) -> None:
-        for name in names:
-            self._context.store.remove(name)
-
-    def _describe(
-        self, anchor: Anchor, target: Slot, into: Transition, opening: Opening, found: DiffResult
-    ) -> Transition:
-        context = self._context
-        context.store.sync(made.name for made in found.chunks)
-        index = context.keep_blob(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
-        size = sum(made.size for made in found.chunks)
-        lists = into.parts[0]
-        part = TransitionPart(
-            context.driver.node, opening.parts[0].key, 0, len(found.chunks), size, lists.layout, lists.digests, index
-        )
-        return Transition(
-            target.stream,
-            target.epoch,
-            target.version,
-            anchor.kind,
-            anchor.source,
-            target.manifest,
-            opening.attempt,
-            (part,),
-            into.checksums,
-            into.leaf_sum,
-        )
+    async def _sign(
+        self, announcer: Announcer, anchor: Anchor, into: Transition, opening: Opening, found: DiffResult
+    ) -> None:
+        chunks = [(made.name, made.size) for made in found.chunks]
+        try:
+            part = await asyncio.to_thread(announcer.part, opening.parts[0], chunks, into.parts[0].digests)
+            version, ends = (opening.stream, opening.epoch, opening.version), (anchor.source, into.target)
+            sums = into.checksums, into.leaf_sum
+            await announcer.add(Transition(*version, anchor.kind, *ends, opening.attempt, (part,), *sums))
+        except (StorageError, OSError):
+            await asyncio.to_thread(announcer.discard, [name for name, _ in chunks])
+            raise

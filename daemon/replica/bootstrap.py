@@ -195,7 +195,8 @@ class Bootstrap:
                 return False  # an index is still loading, and may show that most of the snapshot is here
             return bool(self._copier.offered(within_site=True) or self._copier.is_skipped()) and self._can_join()
         if self._replica.slots.slots():
-            return cost is None and self._can_join()
+            is_too_long = cost and cost > latest.size and not self._planner.following[self._stream].has_room
+            return bool(cost is None or is_too_long) and self._can_join()
         return (cost is None or cost > latest.size) and not self._replica.versions.compares_base and self._can_join()
 
     # -- copying --------------------------------------------------------------------------------------------

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
 import structlog
+
+from ...storage.errors import NoSpaceError
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -26,6 +30,7 @@ class Failures:
         self._stream = stream
         self._lease_problem = ""
         self._busy: Failure | None = None
+        self._no_room: Failure | None = None
         self.last: Failure | None = None
 
     def report(self, detail: str) -> None:
@@ -37,6 +42,19 @@ class Failures:
         if self.last is None or self.last.detail != detail:
             _log.warning("update postponed", stream=self._stream, reason=detail)
         self.report(detail)
+
+    @contextmanager
+    def publishing(self) -> Iterator[None]:
+        """Record that a publish has lacked room, until a later one succeeds."""
+        earlier = self._no_room
+        try:
+            yield
+        except NoSpaceError as error:
+            self.report(detail := f"the disk is too small for the new version: {error}")
+            self._no_room = self.last
+            raise NoSpaceError(detail) from None
+        if self.last is earlier:
+            self.last = None
 
     def report_busy(self, detail: str) -> None:
         """Record that an update waits for a slot's readers."""

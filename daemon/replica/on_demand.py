@@ -103,6 +103,8 @@ class OnDemand:
         self._wake = asyncio.Event()
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
+        self.lacks_space = False
+        """Whether the last build ran out of space."""
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
@@ -237,6 +239,8 @@ class OnDemand:
             return None
         chain, reason = self._due()
         if not chain or not self._pending.can_apply(chain):
+            if chain and self._demands:  # after a start, nothing offers it while a later version is out of reach
+                self._schedule.retry_later(busy=True)
             return None  # the chain is offered again once its lost chunks are back
         self.reason, base = reason, self._pending.base()
         is_cramped = time.monotonic() < self._cramped_until_s and (base is None or chain[0].source == base.manifest)
@@ -259,7 +263,9 @@ class OnDemand:
             return steps, "the disk had no room for more pending patches"
         if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
             return steps, "a new epoch began"
-        if (behind := steps[-1].version - base.version) >= MAX_PENDING_STEPS * self._scale(base):
+        by_number = self._driver.swarm.has_old_followers(base.stream)
+        behind = steps[-1].version - base.version if by_number else len(steps)
+        if behind >= MAX_PENDING_STEPS * self._scale(base):
             return steps, f"the files were {behind} versions behind"
         if reason := self._why_long(base):
             if not self.catch_up.holds_slot(is_read=bool(self.being_read())):
@@ -277,7 +283,7 @@ class OnDemand:
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
-        self._is_short = False
+        self._is_short = self.lacks_space = False
         self._wake.set()
 
     def make_room(self) -> None:
@@ -288,6 +294,7 @@ class OnDemand:
 
     def lacked_space(self, steps: int) -> None:
         """Apply fewer steps at a time, since the undo journal of this many did not fit."""
+        self.lacks_space = True
         self._most_steps, self._cramped_until_s = max(steps // 2, 1), time.monotonic() + _CRAMPED_S
 
     # -- readers --------------------------------------------------------------------------------------------

@@ -117,12 +117,15 @@ class ReadGate:
 
     async def overwrite_ended(self) -> None:
         """Wait for such an update, and keep the next ones out of the readers' way."""
-        if self.is_overwriting and self._slots.count > 1:
+        if (slot := self._slots.overwritten()) and self.is_overwriting and self._may_copy(slot):
             self._slots.expect_readers()
         changed = self._versions.changes()
         while self.is_overwriting:
             await wait_briefly(changed)
             changed = self._versions.changes()
+
+    def _may_copy(self, slot: Slot) -> bool:
+        return self._slots.count > 1 and self._slots.has_room_for(slot.layout)
 
     async def verified(self) -> None:
         """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
@@ -135,7 +138,7 @@ class ReadGate:
         while self._is_unavailable() and time.monotonic() < deadline_s:
             await wait_briefly(self._versions.changes())
         deadline_s = time.monotonic() + LEASE_WAIT_S
-        while self._slots.count == 1 and self._slots.leases.count() and time.monotonic() < deadline_s:
+        while self._slots.leases.count() and self._slots.lacks_second and time.monotonic() < deadline_s:
             await self._schedule.wait_for_slot()
 
     def _is_unavailable(self) -> bool:

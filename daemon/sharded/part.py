@@ -33,6 +33,7 @@ from ..replica.version_reader import VersionReader
 from ..runtime.threads import finish
 from .recovery import ShareRecovery
 from .run_queue import RunQueue
+from .share_room import ShareRoom
 from .streaming import ChunkStream, sealer_of
 
 _log: Final = structlog.get_logger(__name__)
@@ -79,6 +80,7 @@ class Part:
         self.resources = contextlib.ExitStack()
         """Released when the part is closed."""
         self.queue = RunQueue()
+        self.room: ShareRoom | None = None
         self._context = context
         self._layout = layout
         self._baseline = baseline
@@ -153,6 +155,8 @@ class Part:
 
         async with self._changing:
             if self._encoder is None:
+                if self.room and mode is not Mode.INCREMENTAL:
+                    await self.room.clear_for_snapshot()
                 if numberings:
                     own = dict(zip(grant.nodes, numberings, strict=False)).get(context.driver.node)
                     if own is None or own.key != self.key:
@@ -249,7 +253,8 @@ class Part:
                 patches.append(PatchPart(self.key, first, stream.index()))
                 continue
             earlier = self._stream.contents() if self._stream and not number else ()
-            patches.append(self._store(chain(earlier, patch.chunks), *kind, first))
+            spooled = zip(reversed(range(first, first + patch.count)), patch.chunks.drain(), strict=False)
+            patches.append(self._store(chain(enumerate(earlier, first), spooled), *kind, first))
             if len(patches[-1].index) != patch.count * INDEX_ENTRY.size:
                 raise StorageError(f"encoded chunks were removed from {self._baseline.folder} during the publish")
         names = self._stored + (stream.names if stream else [])
@@ -266,15 +271,15 @@ class Part:
             )
         )
 
-    def _store(self, chunks: Iterable[bytes], attempt: bytes, source: bytes, first: int) -> PatchPart:
-        key, entries = secrets.token_bytes(32), []
+    def _store(self, chunks: Iterable[tuple[int, bytes]], attempt: bytes, source: bytes, first: int) -> PatchPart:
+        key, entries = secrets.token_bytes(32), {}
         sealer = sealer_of(self.grant, attempt, source, key)
-        for ordinal, contents in enumerate(chunks, first):
+        for ordinal, contents in chunks:
             self._check_open()
             sealed = sealer.seal(ordinal, contents)
             self._stored.append(self._context.store.add(sealed))
-            entries.append(INDEX_ENTRY.pack(self._stored[-1], len(sealed)))
-        return PatchPart(key, first, b"".join(entries))
+            entries[ordinal] = INDEX_ENTRY.pack(self._stored[-1], len(sealed))
+        return PatchPart(key, first, b"".join(entries[ordinal] for ordinal in sorted(entries)))
 
     def _clean_up(self) -> None:
         self.resources.close()

@@ -29,10 +29,11 @@ from ..errors import ConflictError, RefusedError
 from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
-from ..replica.upkeep.maintenance import going_on
+from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
 from .part import Part
+from .share_room import ShareRoom
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -63,6 +64,7 @@ class TrainerNode:
         self._gossip = context.driver.swarm.gossip
         self._config = config
         self.may_use_ram = False
+        self.upkeep: Maintenance | None = None
         self._folder = folder
         self._replica = replica
         self._make_way = make_way
@@ -128,7 +130,8 @@ class TrainerNode:
                 part = self._parts[stream] = await self._open(grant, layout)
             part.ranks += 1
         try:
-            yield part
+            with self._replica(stream).failures.publishing():
+                yield part
         finally:
             await finish(self._leave(part))
 
@@ -226,6 +229,7 @@ class TrainerNode:
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
         replica = self._replica(stream)
         part = Part(self._context, grant, layout, baseline, replica.reader)
+        part.room = ShareRoom(self._driver, self.upkeep, grant, layout.layout.size) if self.upkeep else None
         slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None
         if slot is not None and (digests := await replica.metadata.digests_of(grant.parent)):
             with contextlib.suppress(StorageError), contextlib.ExitStack() as held:  # the slot has moved on

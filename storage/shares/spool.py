@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +35,19 @@ class Spool:
         with self._path.open("rb") as file:
             while 0 < (size := int.from_bytes(file.read(_LENGTH_BYTES), "little")) <= end - file.tell():
                 yield file.read(size)
+
+    def drain(self) -> Iterator[bytes]:
+        """Yield the entries from the last to the first, and free the space of each before it is used."""
+        if not self._path.exists():
+            return
+        starts, end = [0], self._path.stat().st_size
+        with self._path.open("r+b") as file:
+            while 0 < (size := int.from_bytes(file.read(_LENGTH_BYTES), "little")) <= end - file.tell():
+                starts.append(file.seek(size, os.SEEK_CUR))
+            for start, end in reversed(list(pairwise(starts))):
+                entry = file.read(end - file.seek(start + _LENGTH_BYTES))
+                file.truncate(start)
+                yield entry
 
     def clear(self) -> None:
         """Delete all entries."""

@@ -24,7 +24,7 @@ from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
 from ..files import Files, remove_file, remove_tree
-from ..space import SetAside, Space
+from ..space import JOURNAL_SHARE, SetAside, Space
 from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .disk.directories import Directory
@@ -91,6 +91,37 @@ class StreamSlots(SlotTable):
         """Keep a standby slot for the next STANDBY_COMMITS commits, because a reader has overlapped an update."""
         with self._lock:
             self._standby_commits, self._directories.skips_standby = STANDBY_COMMITS, False
+
+    def drop_standby(self) -> None:
+        """Undo `expect_readers`, because the disk is full."""
+        with self._lock:
+            self._standby_commits, self._directories.skips_standby = 0, self.prefers_one
+            self.inventory.collect()
+        self._directories.empty_trash()
+
+    @property
+    def is_only_copy(self) -> bool:
+        """Whether every update is synced, with its undo journal, because nothing else would restore the newest slot."""
+        return self._directories.is_only_copy
+
+    @is_only_copy.setter
+    def is_only_copy(self, value: bool) -> None:
+        self._directories.is_only_copy = value
+
+    def secure(self) -> None:
+        """Set `is_only_copy`, and sync the newest slot. No version may begin meanwhile. Raises as `relocate` does."""
+        with self._lock:
+            self.is_only_copy, newest = True, self._directories.newest()
+        if newest is not None:
+            self._directories.sync(newest)
+
+    @property
+    def lacks_second(self) -> bool:
+        """Whether the next version has to overwrite the only slot, for want of room or by the configuration."""
+        if self.count == 1 or not self.prefers_one:
+            return self.count == 1
+        slots = self.slots()
+        return len(slots) == 1 and self.free_bytes() < (1 + JOURNAL_SHARE) * slots[0].layout.size
 
     def relocate(self) -> None:
         """Move the slots from their directory to RAM or back, unless one is damaged. No version may begin meanwhile.
@@ -163,9 +194,13 @@ class StreamSlots(SlotTable):
             if self._building is None:
                 self._next.keep(0 if has_spare else version_bytes)
 
+    def free_bytes(self) -> int:
+        """Return the space beside the slots that nobody has reserved."""
+        return self._space.free_bytes(self.directory)
+
     def has_room_for(self, layout: Layout) -> bool:
-        """Return whether one more copy fits beside the slots, in space that nobody has reserved."""
-        return self._space.free_bytes(self.directory) >= plan(None, layout, same_bytes=False).space_bytes()
+        """Return whether one more copy fits beside the slots."""
+        return self.free_bytes() >= plan(None, layout, same_bytes=False).space_bytes()
 
     def begin(
         self, layout: Layout, source: Slot | ByteSource | None, *, exclusive: str = "", blank: bool = False
@@ -197,7 +232,7 @@ class StreamSlots(SlotTable):
             building.recorder = ChangeRecorder(self._scratch if self._source else None)
             building.undo.overflow_path = self._scratch and self._overflow_path(self._scratch)
             building.watch = self._watch
-            building.durable = building.undo.durable = self.on_demand
+            building.durable = building.undo.durable = self._directories.is_durable
             fill(building)
             building.advance(layout)
         except BaseException:
@@ -235,6 +270,8 @@ class StreamSlots(SlotTable):
             return lambda _: None, None
         if not found.is_whole:
             raise SlotDamagedError(f"{found.path} has to be verified or repaired before a version is built from it")
+        if self.prefers_one and not self.keeps_one and self.lacks_second:
+            self._standby_commits, self._directories.skips_standby = 0, True
         if self._fits_in_place(found, layout):
             return self._choose_in_place(found, layout, exclusive), None
         fill = self._choose_copy(layout, found.mapped, found)

@@ -10,6 +10,7 @@ from typing import Final
 
 import structlog
 
+from ....protocol.swarm.holdings import Order
 from ....protocol.wire.manifest import Transition
 from ....storage.catalog.database import Catalog
 from ....storage.chunk_store import ChunkStore
@@ -132,10 +133,10 @@ class Maintenance:
                 await finish(asyncio.to_thread(replace_with_chunks))
         replica.versions.lost()
 
-    async def free(self, wanted_bytes: int, secured: Replica | None = None) -> int:
+    async def free(self, wanted_bytes: int, safe: Mapping[str, Order] | None = None) -> int:
         """Delete what is not needed until `wanted_bytes` are free in the home, and return how many are.
 
-        The slot of `secured` needs no chain to restore it.
+        `safe` has, by stream, a version that survives a power cut without any patch on this node.
         """
 
         def lacking_bytes() -> int:
@@ -143,9 +144,9 @@ class Maintenance:
 
         if wanted_bytes and lacking_bytes() > 0:
             await self._retention.sweep(at_once=True, pending=self._pending)
-            for replica in [secured] if secured else list(self._replicas.values()):
+            for stream, replica in list(self._replicas.items()):
                 if (size_bytes := lacking_bytes()) > 0:
-                    await self._retention.shrink(replica, size_bytes, keeps_chain=not secured)
+                    await self._retention.shrink(replica, size_bytes, safe.get(stream) if safe else None)
                 if lacking_bytes() > 0 and not replica.slots.folder.is_in_ram:
                     await finish(asyncio.to_thread(replica.slots.drop_standby))
         return self._room.space.free_bytes(self._store.root)

@@ -22,7 +22,7 @@ class Reservations:
     """
 
     def __init__(self, space: Space, folder: Path, slots: Callable[[str], StreamSlots | None]) -> None:
-        self._space = space
+        self.space = space
         self._folder = folder
         self._slots = slots
         self._aside: dict[str, SetAside] = {}
@@ -36,7 +36,7 @@ class Reservations:
         """
         aside, slots = self._aside.get(stream), self._slots(stream)
         if aside is None:
-            aside = self._aside[stream] = SetAside(self._space, self._folder, f"the download of {stream}")
+            aside = self._aside[stream] = SetAside(self.space, self._folder, f"the download of {stream}")
         try:
             aside.keep(size_bytes)
             if slots is not None:

@@ -18,11 +18,11 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from ....protocol.chain.durability import Holding, Recipe, find_recipe
+from ....protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
-from ....protocol.swarm.holdings import Holdings
+from ....protocol.swarm.holdings import Holdings, Order
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
@@ -66,7 +66,13 @@ def _attempts(*recipes: Recipe | None) -> set[bytes]:
     return {patch.attempt for recipe in recipes if recipe for patch in recipe.chain}
 
 
-def uncounted(driver: SwarmDriver, stream: str) -> list[tuple[int, int]]:
+def synced_elsewhere(driver: SwarmDriver, stream: str) -> Order | None:
+    """Return the newest version that the mirror and the hosts that sync their commits give without this node."""
+    hosts = (node for node, record in driver.swarm.gossip.nodes.items() if record.on_demand and node != driver.node)
+    return Holdings.of(driver.swarm, stream).only(MIRROR, *hosts).newest_order()
+
+
+def uncounted(driver: SwarmDriver, stream: str) -> list[Order]:
     """Return the versions of the patches that may be stored in full, but whose index is still being read."""
     states = driver.swarm.downloader.inventory.patches.values()
     unread = (each for each in states if each.transition and not each.is_evicted and each.named != each.expected())
@@ -79,12 +85,14 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
     return _attempts(_recipe(stored, head), *(_recipe(stored, head, [base]) for base in registered_bases(stored)))
 
 
-def least_useful(patches: Iterable[Transition], size_bytes: float, spared_bytes: float) -> list[Transition]:
-    """Return patches of `size_bytes` in all, with the steps last, and never the newest `spared_bytes` of those."""
+def _least_useful(
+    patches: Iterable[Transition], stored_bytes: Callable[[Transition], int], size_bytes: float, spared_bytes: float
+) -> list[Transition]:
+    """Return patches that free `size_bytes`, with the steps last, and never the newest `spared_bytes` of those."""
     ranked = sorted(patches, key=lambda each: (each.kind is Route.STEP, each.order))
     while ranked and ranked[-1].kind is Route.STEP and size_of(ranked[-1]) <= spared_bytes:
         spared_bytes -= size_of(ranked.pop())
-    before = accumulate(map(size_of, ranked), initial=0)
+    before = accumulate(map(stored_bytes, ranked), initial=0)
     return [each for each, freed_bytes in zip(ranked, before, strict=False) if freed_bytes < size_bytes]
 
 
@@ -246,22 +254,26 @@ class Retention:
             if head := self._driver.swarm.gossip.head_digest(replica.stream):
                 await self._trim(replica, head, free_bytes)
 
-    async def shrink(self, replica: Replica, size_bytes: float = math.inf, *, keeps_chain: bool = True) -> None:
+    async def shrink(self, replica: Replica, size_bytes: float = math.inf, safe: Order | None = None) -> None:
         """Delete what is not needed, because the disk is full. With `size_bytes`, the newest steps stay for peers.
 
-        Without `keeps_chain`, the caller has made sure that a power cut does not take the version in the slot.
+        `safe` is a version that survives a power cut without any patch on this node.
         """
         gossip, view, stream = self._driver.swarm.gossip, self._driver.view, replica.stream
         async with self._deleting:
             if head := gossip.head_digest(stream):
                 known, pinned = gossip.routes(stream), self._in_use(replica)
-                if self._is_origin(known):
-                    pinned |= self._vital(replica, head, known, keeps_chain=keeps_chain)
+                if safe is not None:
+                    pinned |= {each.attempt for each in known if each.order > safe}
+                elif self._is_origin(known):
+                    pinned |= self._vital(replica, head, known)
                 here = [each for each in known if view.has_chunks(each)]
                 spared_bytes = SLACK_SHARE * gossip.manifests[head].size if size_bytes < math.inf else -1
                 spared_bytes -= sum(size_of(each) for each in here if each.attempt in pinned and each.source)
                 unused = (each for each in here if each.attempt not in pinned)
-                await self._delete(replica, here, least_useful(unused, size_bytes, spared_bytes), pinned, set())
+                states = self._driver.swarm.downloader.inventory.patches
+                gone = _least_useful(unused, lambda each: states[each.attempt].stored_bytes(), size_bytes, spared_bytes)
+                await self._delete(replica, here, gone, pinned, {each.order for each in known if each.target == head})
             await asyncio.to_thread(self._store.free_spares)
 
     def _is_origin(self, known: Sequence[Transition]) -> bool:
@@ -269,9 +281,7 @@ class Retention:
         node = self._driver.node
         return self._publisher or any(part.node == node for each in known for part in each.parts)
 
-    def _vital(
-        self, replica: Replica, head: bytes, known: Sequence[Transition], *, keeps_chain: bool = True
-    ) -> set[bytes]:
+    def _vital(self, replica: Replica, head: bytes, known: Sequence[Transition]) -> set[bytes]:
         """Return the publish IDs without which an origin could lose the latest version. A full disk spares them."""
         driver, stream = self._driver, replica.stream
         complete, vital = {each.attempt for each in driver.view.complete(stream)}, set[bytes]()
@@ -279,8 +289,6 @@ class Retention:
         if first := min(uncounted(driver, stream), default=None):
             vital = {each.attempt for each in known if each.order >= first}
         from_slot = _recipe(stored, head, replica.versions.held())
-        if from_slot and not keeps_chain:
-            return vital | _attempts(from_slot)
         chain = _attempts(_recipe(stored, head)) or entry_routes([*stored, *registered_bases(known).values()], head)
         if not (chain or (from_slot and replica.slots.is_only_copy)):  # other nodes may have what is missing here
             chain = entry_routes(driver.view.entry_patches(stream), head)
@@ -331,7 +339,7 @@ class Retention:
         here: Sequence[Transition],
         gone: list[Transition],
         pinned: set[bytes],
-        of_readers: set[tuple[int, int]],
+        described: set[Order],
     ) -> None:
         if gone:
             stream, known = replica.stream, self._driver.swarm.gossip.routes(replica.stream)
@@ -339,7 +347,7 @@ class Retention:
             doomed = {each.attempt for each in gone}
             held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
             held |= {each.source for each in here if each.kind is Route.STEP and each.attempt not in doomed}
-            held |= {each.target for each in known if each.order in of_readers}
+            held |= {each.target for each in known if each.order in described}
             earlier = self._described.get(stream, set()) - {each.attempt for each in here} - pinned
             await finish(self._remove(stream, gone + [each for each in known if each.attempt in earlier], held))
 

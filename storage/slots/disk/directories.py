@@ -34,7 +34,7 @@ import msgspec
 from ....protocol.wire.layout import Layout
 from ...checkpoint.mapped_files import MappedFiles
 from ...errors import HomeError, NoSpaceError, SlotStateError, StorageError
-from ...files import Files, make_folders, mode_of, remove_file, remove_tree
+from ...files import Files, make_folders, mode_of, remove_file, remove_tree, sync_folder
 from ...ram_folder import RamFolder
 from .integrity import SlotTree
 from .journal import WHOLE, Touched, read_journal
@@ -80,6 +80,8 @@ class Directory:
     """Its pages may be in memory."""
     proven_s: float = -math.inf
     """The monotonic time at which it became `proven`."""
+    synced: SlotState | None = None
+    """Its state when all of it was last made durable."""
 
     @property
     def path(self) -> Path:
@@ -117,6 +119,8 @@ class Directories:
         self.pending: list[Directory] = []
         self.on_demand = False
         """Whether the slots are rebuilt on demand. Pending steps depend on them, so every write is made durable."""
+        self.is_only_copy = False
+        """Whether nothing else would restore the newest slot, with the same effect."""
         self.skips_standby = False
         """Whether the newest slot is updated in place although the slots are not rebuilt on demand."""
         self.folder = RamFolder(root)
@@ -130,6 +134,25 @@ class Directories:
     def keeps_one(self) -> bool:
         """Whether a second slot exists only while the first is being read."""
         return self.on_demand or self.skips_standby
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether a power cut during or after an update must leave a whole version."""
+        return self.on_demand or self.is_only_copy
+
+    def sync(self, found: Directory) -> None:
+        """Make a directory and the path to it survive a power cut. Needs no lock while nobody writes to it."""
+        if (state := found.state) is not found.synced:
+            write_back(self._files, found.path, found.layout)
+            for path in (found.path / STATE_NAME, found.path / LAYOUT_NAME):  # a move from RAM has only copied them
+                sync_folder(self._files, path)
+            self.sync_names()
+            found.synced = state
+
+    def sync_names(self) -> None:
+        """Make the names of the directories, and of the stream's folder, survive a power cut."""
+        for path in (self.root, self.root.parent):
+            sync_folder(self._files, path)
 
     def make_root(self) -> None:
         """Make the stream's folder if it is missing."""
@@ -295,6 +318,8 @@ class Directories:
             tree.touch()
             found.proven_s = time.monotonic() if state.proven else -math.inf
             state = msgspec.structs.replace(state, fingerprint=tree.fingerprint())
+            if self.is_durable:
+                self.sync_names()  # the slot before it may be deleted next
         root = found.state.layout if mapped.layout == found.layout else mapped.layout.root()
         if root != found.state.layout:
             write_layout(self._files, found.path, mapped.layout)
@@ -329,7 +354,7 @@ class Directories:
                 self.normalize(self.tree(found), keep=(JOURNAL_NAME, BACKUP_NAME))
             if state.phase is Phase.UNDO:
                 roll_back(found.mapped, self._files)
-                if self.on_demand:
+                if self.is_durable:
                     write_back(self._files, found.path, found.layout)
                 return msgspec.structs.replace(state, phase=Phase.READY)
             if state.phase is not Phase.BUILDING:

@@ -1,7 +1,7 @@
 """Record which bytes of a slot are about to be written, so that an update can be rolled back.
 
 Each entry is a MessagePack array of `Touched`, framed by `log_records`, and precedes the write that it describes.
-Only a slot that is rebuilt on demand syncs its journal. After a reboot every slot is verified anyway.
+Only a slot that nothing else could restore syncs its journal. After a reboot every slot is verified anyway.
 """
 
 from __future__ import annotations

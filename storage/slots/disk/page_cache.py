@@ -14,8 +14,9 @@ from ...files import Files, is_regular, named
 def write_back(files: Files, directory: Path, layout: Layout) -> None:
     """Make the files of `layout` and their names survive a power cut. Raises NoSpaceError or OSError."""
     paths = [directory / file.path for file in layout.files]
+    folders = {directory / parent for file in layout.files for parent in Path(file.path).parents}
     with named(directory):
-        sync_all(files, [str(each) for each in {*paths, *(path.parent for path in paths)}], layout.size)
+        sync_all(files, [str(each) for each in sorted({*paths, *folders})], layout.size)
 
 
 def drop_pages(files: Files, directory: Path, layout: Layout) -> None:

@@ -20,6 +20,7 @@ from ....protocol.wire.serialization import pack, unpack_as
 from ...catalog.database import Catalog
 from ...errors import HomeError
 from ...files import Files, exists, make_folders, read_file, write_file
+from ...space import CHUNKS_SHARE
 
 MARKER_NAME: Final = ".patchswarm-home"
 _SEEN_KEY: Final = "slot_dir"
@@ -149,7 +150,7 @@ def check_fit(
             f"need {_gb(need + memory_limit_bytes)}: put slot_dir on NVMe{', or use fewer slots' if slots > 1 else ''}"
         )
     free = files.free_bytes(_there(files, home))
-    chunks = model_bytes + model_bytes // 4
+    chunks = int(CHUNKS_SHARE * model_bytes)
     if chunks > free:
         problems.append(f"{home} has {_gb(free)} free; a snapshot and a few patches need {_gb(chunks)}")
     return problems

@@ -79,9 +79,13 @@ class UndoLog:
         if not exists(self._files, backup / LAYOUT_NAME):
             self._files.make_folder(backup)
             write_layout(self._files, backup, self._layout)
+            if self.durable:
+                sync_folder(self._files, self._directory)
         for path in paths:
             if path in self._originals:
                 self._files.rename(self._directory / path, backup / str(self._originals.pop(path)))
+        if self.durable:
+            sync_folder(self._files, backup)
 
     def close(self) -> None:
         """Delete the overflow file, once the update is committed or rolled back."""

@@ -366,7 +366,7 @@ async def test_the_warning_of_a_lost_base_stays_during_a_publish(rig, monkeypatc
         async with publishing(rig):
             with monkeypatch.context() as patched:
                 patched.setattr(anchors, "_lost_bases", {b"base": "its base was deleted"})
-                patched.setattr(anchors._bases, "stranded", lambda _: {b"base": 1})
+                patched.setattr(anchors._bases, "stranded", lambda _, versions: next(versions))
                 assert anchors.problem(16) == "a rollback may not reach versions up to 1, because its base was deleted"
 
 
