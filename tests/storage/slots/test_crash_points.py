@@ -14,7 +14,8 @@ import minilm
 import msgspec
 import numpy as np
 import pytest
-from support.crashing import FaultyFiles, PowerLossFiles, Stopped
+from daemon_simulator.disk import Disks
+from support.crashing import FaultyFiles, Stopped
 from support.streams import Stream, manifest_of, model, read_tree, resharded
 from trainer import Trainer
 
@@ -384,13 +385,16 @@ def test_power_lost_at_any_call(root, beginnings, name, every):
     _, play, count = SCENARIOS[name]
     folder, start, end = beginnings[name]
     for at in chosen(start, end + 1, every):
-        shutil.rmtree(root / "stash", ignore_errors=True)
-        files = PowerLossFiles(root / "stash", at)
-        world = World(copy_of(folder, root / "world"), files, count)
-        with suppress(Stopped):
-            play(world)
-        world.close()
-        files.lose_power(random.Random(at))
+        files = FaultyFiles(at)
+        with Disks() as disks:
+            disk = disks.add(copy_of(folder, root / "world"), 1 << 40)
+            world = World(disk.root, files, count)
+            with suppress(Stopped):
+                play(world)
+            image = disk.capture(random.Random(at))
+            world.close()
+            files.end()
+            disk.restore(image)
         again = World(world.path, LaterBoot(), count)
         assert all(slot.suspect for slot in again.stream.slots.slots())
         assert again.stream.slots.current() is None
