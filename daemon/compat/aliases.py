@@ -564,6 +564,7 @@ ALIASES: Final = {
     "daemon.local.transport.direct": _to("daemon.trainer.transport.direct"),
     "daemon.local.transport.messages": _to("daemon.trainer.transport.messages"),
     "daemon.local.transport.ranges": _to("daemon.trainer.transport.ranges"),
+    "daemon.mirror.parts": _to("daemon.compat.mirror"),
     "daemon.mirror.url": _to("daemon.config.mirror_url"),
     "daemon.net.known_peers": _to("daemon.pki.known_peers"),
     "daemon.net.tls": _to("daemon.pki.tls"),

@@ -325,7 +325,6 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     },
     "daemon.mirror.parts": {
         "PartUploader": _Old(arguments="fleet=driver"),
-        "RemoteParts": _Old(arguments="fleet=driver"),
     },
     "daemon.mirror.reader": {
         "Reader": _Old(arguments="fleet=driver"),

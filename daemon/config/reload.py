@@ -14,6 +14,8 @@ RELOADABLE: Final = frozenset(
         "limits.upload",
         "log.format",
         "log.level",
+        "mirror.poll_s",
+        "mirror.url",
         "storage.retain_age_s",
         "storage.retain_bytes",
         "storage.retain_versions",

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import re
+import secrets
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -20,8 +21,11 @@ from urllib.parse import unquote, urlsplit
 import obstore
 from obstore.store import ObjectStore, from_url
 
+from ...storage.errors import NoSpaceError
+from ...storage.files import Files, sync_folder, write_file
 from ..config.mirror_url import WEB, environment_problem
 from ..errors import DaemonError, Exit
+from ..runtime.threads import finish
 
 CONNECT_TIMEOUT_S: Final = 10
 REQUEST_TIMEOUT_S: Final = 120
@@ -109,10 +113,11 @@ class Bucket:
         )
         return store
 
-    def _require_directory(self) -> None:
+    def _require_directory(self) -> Path:
         """Refuse a missing directory. obstore would create it, and fill the disk below a missing mount."""
-        if not Path(unquote(urlsplit(self.url).path)).is_dir():
+        if not (root := Path(unquote(urlsplit(self.url).path))).is_dir():
             raise BucketError(f"{self.url}: no such directory", remedy="make it, or mount it")
+        return root
 
     async def check(self) -> None:
         """Raise BucketError if the store is unreachable, has no such bucket or rejects the credentials."""
@@ -137,12 +142,23 @@ class Bucket:
     async def put(self, path: str, data: bytes | bytearray, *, immutable: bool = False) -> None:
         """Write or replace an object. Caches must revalidate it unless it is `immutable`. Raises BucketError."""
         with self._errors(path):
-            if self._scheme == "file":  # a directory has no place for headers
-                await asyncio.to_thread(self._require_directory)
-                await obstore.put_async(self._open(), path, data)
+            if self._scheme == "file":
+                await finish(asyncio.to_thread(self._put_file, path, data))
             else:
                 caching = _CACHE_FOREVER if immutable else _REVALIDATE
                 await obstore.put_async(self._open(), path, data, attributes={"Cache-Control": caching})
+
+    def _put_file(self, path: str, data: bytes | bytearray) -> None:
+        """Write an object durably, which obstore does not. Its listings skip names that end in # and digits."""
+        files, root = Files(), self._require_directory()
+        for folder in reversed(Path(path).parents[:-1]):
+            if not (root / folder).is_dir():
+                (root / folder).mkdir(exist_ok=True)
+                sync_folder(files, root / folder.parent)
+        try:
+            write_file(files, root / path, data, sync=True, temporary=f"{root / path}#{secrets.randbits(63)}")
+        except NoSpaceError:
+            raise BucketError(f"{self.url}: no space left on device") from None
 
     async def delete(self, paths: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones. Raises BucketError."""
@@ -236,5 +252,7 @@ _KINDS: Final = {
     "UnauthenticatedError": "no valid credentials in the environment",
     "NotSupportedError": "the store does not support this operation",
     "InvalidPathError": "invalid path",
+    "FileExistsError": "the directory cannot be used",
+    "NotADirectoryError": "the directory cannot be used",
     "OSError": "the directory cannot be used",
 }

@@ -16,6 +16,7 @@ import structlog
 
 from ...protocol.backoff import doubled
 from ...protocol.errors import ProtocolError
+from ...protocol.gossip.state import Gossip
 from ...protocol.ids import short
 from ...protocol.swarm.mirror_fallback import Order
 from ...protocol.wire.manifest import MirrorRecord, Transition
@@ -40,7 +41,10 @@ FETCHES: Final = 8
 
 
 class Reader:
-    """Reads the mirror for followed streams. `report(stream, message)` sets a stream's last error."""
+    """Reads the mirror for followed streams. `report(stream, message)` sets a stream's last error.
+
+    The index of a stream that the node `owns` is left to the writer.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,9 @@ class Reader:
         poll_s: float,
         memory_limit: int,
         owns: Callable[[str], bool] = lambda _stream: False,
+        is_inherited: bool = False,
     ) -> None:
+        self._is_inherited = is_inherited
         self._bucket = bucket
         self._driver = driver
         self._follows = follows
@@ -84,7 +90,10 @@ class Reader:
     async def _looking(self) -> None:
         while True:
             for stream, record in list(self._driver.swarm.gossip.mirrors.items()):
-                if not self._follows(stream) or not self._is_due(stream):
+                if not self._follows(stream) or self._owns(stream):
+                    self._tags.pop(stream, None)
+                    continue
+                if not self._is_due(stream):
                     continue
                 try:
                     await self.look(stream, record)
@@ -134,7 +143,7 @@ class Reader:
             self._failures.pop(stream, None)
             self._problems.pop(stream, None)
             self._tags.pop(stream, None)
-            if not self._owns(stream) and (not is_first or self._is_needed(stream)):
+            if not is_first or self._is_needed(stream):
                 denied = _or_denied(error)
                 self._problems[stream] = (
                     f"{self._bucket.url} has no index for it{denied}; check that mirror.url matches the head's, "
@@ -146,16 +155,10 @@ class Reader:
             for what in self._driver.learn(objects):
                 self._tell(stream, f"the mirror's index has an invalid record: {what}")
             self._tags[stream] = record, got.tag
-            self._driver.mirror_holds(stream, self._attempts(objects))
+            self._driver.mirror_holds(stream, listed_attempts(self._driver.swarm.gossip, objects))
         self._failures.pop(stream, None)
         self._problems.pop(stream, None)
         self._wake.set()
-
-    def _attempts(self, objects: list[tuple[ObjectKind, bytes]]) -> frozenset[bytes]:
-        """Attempts of the transitions in a list, those that are believed."""
-        transitions = self._driver.swarm.gossip.transitions
-        names = [object_digest(data, Transition) for kind, data in objects if kind is ObjectKind.TRANSITION]
-        return frozenset(transitions[name].attempt for name in names if name in transitions)
 
     # -- chunks ---------------------------------------------------------------------------------------------
 
@@ -163,7 +166,7 @@ class Reader:
         """Begin to take what is to be taken now, within the limits."""
         room = self._limit_bytes - sum(self._fetching.values())
         while len(self._fetching) < FETCHES and room > 0:
-            orders = self._driver.swarm.downloader.mirror_fallback.orders(1, time.monotonic())
+            orders = self._driver.swarm.downloader.mirror_fallback.orders(1, time.monotonic(), self._follows)
             if not orders:
                 return
             for order in orders:
@@ -206,11 +209,19 @@ class Reader:
 
     def _tell(self, stream: str, what: str, **more: str) -> None:
         """Say what is wrong, once; the operator sees it in the stream's status while the mirror is needed."""
+        if self._is_inherited and not self._driver.swarm.downloader.mirror_fallback.lacks(stream, time.monotonic()):
+            return
         if self._said.get(stream) != what:
             self._said[stream] = what
             _log.warning("mirror", stream=stream, what=what, **more)
         if self._is_needed(stream):
             self._report(stream, what)
+
+
+def listed_attempts(gossip: Gossip, objects: list[tuple[ObjectKind, bytes]]) -> frozenset[bytes]:
+    """Return the publish IDs of the patches in an index whose records gossip has verified."""
+    names = [object_digest(data, Transition) for kind, data in objects if kind is ObjectKind.TRANSITION]
+    return frozenset(gossip.transitions[name].attempt for name in names if name in gossip.transitions)
 
 
 def _or_denied(error: BucketError) -> str:

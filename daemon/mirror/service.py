@@ -1,21 +1,34 @@
-"""Run the mirror's reader and writer, and keep their failures from stopping the daemon."""
+"""Choose the mirrors that a node uses, and keep their failures from stopping the daemon.
+
+A node uses its own `mirror.url`. Without one, it inherits the URL that each stream's publisher has signed. An inherited
+mirror may well be out of its reach, so that is a problem only while no peer has what the node needs.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import importlib.util
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
+from urllib.parse import urlsplit
 
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ...storage.errors import StorageError
 from ..config.schema import Mirror
 from ..errors import BadInputError, DaemonError
 from ..publish.context import PublishContext
+from ..replica.replica import Replica
 from ..runtime.threads import cancellable
+from .record import current_record, inherited_url, written_records
 
 RETRY_S: Final = 10.0
+TURN_S: Final = 0.5
+_NO_OBSTORE: Final = "obstore is not installed: run pip install '.[mirror]' in the checkout"
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -24,7 +37,7 @@ class MirrorService:
     """Reads the mirror and, on a node with a publisher `key`, writes it.
 
     `follows` and `owns` select the streams; `report(stream, message)` sets a stream's last error.
-    Raises BadInputError if obstore is not installed.
+    Raises BadInputError if `config` has a URL and obstore is not installed.
     """
 
     def __init__(
@@ -36,52 +49,153 @@ class MirrorService:
         follows: Callable[[str], bool],
         owns: Callable[[str], bool],
         report: Callable[[str, str], None],
+        replica: Callable[[str], Replica | None] = lambda _stream: None,
     ) -> None:
-        try:
-            from .bucket import Bucket
-            from .parts import PartUploader
-            from .reader import Reader
-            from .writer import Writer
-        except ModuleNotFoundError as error:
-            if error.name is None or error.name.partition(".")[0] != "obstore":
-                raise
-            raise BadInputError(
-                "mirror.url is set, but obstore is not installed: run pip install '.[mirror]' in the checkout"
-            ) from None
-        bucket = self._bucket = Bucket(config.url)
-        self._failures: dict[str, str] = {}
-        self._reader = Reader(
-            bucket, context.driver, follows, report, poll_s=config.poll_s, memory_limit=context.memory_limit, owns=owns
-        )
-        self._parts = PartUploader(bucket, context.driver)
-        self._writer = None
-        if key is not None and bucket.is_writable:
-            self._writer = Writer(bucket, context, key, owns, partial(self._reader.look, must_exist=True))
-        elif key is not None:
-            _log.warning("an http(s) mirror is read-only: use an s3, gs, az or file URL to mirror this node's streams")
+        if config.url and importlib.util.find_spec("obstore") is None:
+            raise BadInputError(f"mirror.url is set, but {_NO_OBSTORE}")
+        self.config = config
+        """May be replaced while the service runs."""
+        self.context, self.key, self.replica = context, key, replica
+        self.follows, self.owns, self.report = follows, owns, report
+        self._swarm = context.driver.swarm
+        self._sessions: dict[str, _Session] = {}  # by URL
+        self._unusable: dict[str, str] = {}  # by URL
+        self._swarm.downloader.mirror_fallback.unread = self._unread
+
+    def url_of(self, stream: str) -> str:
+        """Return the URL at which this node uses a stream's mirror, or ""."""
+        record = self._swarm.gossip.mirrors.get(stream)
+        return (self.config.url or inherited_url(record)) if record and self.follows(stream) else ""
 
     def problems(self) -> list[str]:
         """Return the current mirror problems, one line each."""
-        if unusable := self._failures.get("check"):
-            return [unusable]  # every stream fails for the same reason
-        written = [] if self._writer is None else self._writer.problems()
-        return [*self._failures.values(), *written, *self._parts.problems, *self._reader.problems()]
+        if self.config.url:
+            return self._problems_at(self.config.url)
+        problems = []
+        for stream in self._swarm.gossip.mirrors:
+            if (url := self.url_of(stream)) and self.owns(stream):
+                problems.append(f"stream {stream} is not mirrored: this head has no mirror.url; it was {url}")
+            elif url and self._swarm.downloader.mirror_fallback.lacks(stream, time.monotonic()):
+                problems += self._problems_at(url)
+        return list(dict.fromkeys(problems))
+
+    def _problems_at(self, url: str) -> list[str]:
+        if url in self._unusable:
+            return [f"the mirror is unusable: {self._unusable[url]}"]
+        return self._sessions[url].problems() if url in self._sessions else []
+
+    def _unread(self) -> str:
+        if not (url := self.config.url) or self.key is None:
+            return ""
+        if (session := self._sessions.get(url)) is None or not session.is_own:
+            return self._unusable.get(url, f"{url} has not been read yet")
+        return session.writer.unread() if session.writer else ""
 
     async def run(self) -> None:
         """Mirror until cancelled."""
+        running: dict[str, asyncio.Task[None]] = {}
+        used: dict[str, str] = {}
+        config = self.config
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._check())
-            tasks.create_task(self._supervise("reader", self._reader.run))
-            if self._bucket.is_writable:
-                tasks.create_task(self._supervise("part uploader", self._parts.run))
-            if self._writer is not None:
-                tasks.create_task(self._supervise("writer", self._writer.run))
+            while True:
+                self._withdraw_url()
+                is_changed, config = config != self.config, self.config
+                before, used = used, {stream: self.url_of(stream) for stream in self._swarm.gossip.mirrors}
+                wanted = {config.url, *used.values()} - {""}
+                for url in [url for url in running if is_changed or url not in wanted]:
+                    running[url].cancel()
+                    await asyncio.wait([running.pop(url)])
+                for stream, url in before.items():
+                    if url and (is_changed or url != used.get(stream)):
+                        self.context.driver.mirror_holds(stream, frozenset())
+                for url in sorted(wanted - running.keys()):
+                    running[url] = tasks.create_task(self._use(url, is_own=url == config.url))
+                await asyncio.sleep(TURN_S)
+
+    async def _use(self, url: str, *, is_own: bool) -> None:
+        try:
+            while url not in self._sessions:
+                try:
+                    self._sessions[url] = _Session(self, url, is_own=is_own)
+                except (ImportError, StorageError) as error:
+                    self._unusable[url] = _NO_OBSTORE if isinstance(error, ImportError) else str(error)
+                    await asyncio.sleep(RETRY_S)
+            self._unusable.pop(url, None)
+            await cancellable(self._sessions[url].run())
+        finally:
+            self._sessions.pop(url, None)
+            self._unusable.pop(url, None)
+
+    def _withdraw_url(self) -> None:
+        """Stop other nodes from using a mirror that was taken out of this head's configuration."""
+        for stream, record in list(self._swarm.gossip.mirrors.items()):
+            if record.url and self.key is not None and not self.config.url and self.owns(stream):
+                with contextlib.suppress(StorageError):  # `problems` names the stream meanwhile
+                    if stream in written_records(self.context.catalog):
+                        current_record(self.context, self.key, stream, "")
+
+
+class _Session:
+    """The tasks that use one store. Raises ImportError without obstore."""
+
+    def __init__(self, service: MirrorService, url: str, *, is_own: bool) -> None:
+        from .bucket import Bucket
+        from .parts import PartUploader
+        from .reader import Reader
+        from .writer import Writer
+
+        def is_here(stream: str) -> bool:
+            return service.url_of(stream) == url
+
+        context, owns = service.context, service.owns
+        self.is_own = is_own
+        self.bucket = bucket = Bucket(url)
+        self.reader = Reader(
+            bucket,
+            context.driver,
+            is_here,
+            service.report,
+            poll_s=service.config.poll_s,
+            memory_limit=context.memory_limit,
+            owns=lambda stream: self.writer is not None and owns(stream),
+            is_inherited=not is_own,
+        )
+        self.writer: Writer | None = None
+        if is_own and bucket.is_writable and service.key is not None:
+            look = partial(self.reader.look, must_exist=True)
+            self.writer = Writer(bucket, context, service.key, owns, look, service.replica)
+        self._parts = None
+        if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
+            self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
+        self._owned = lambda: list(filter(owns, context.driver.swarm.gossip.streams))
+        self._failures: dict[str, str] = {}
+
+    def problems(self) -> list[str]:
+        """Return what is wrong, one line each."""
+        if unusable := self._failures.get("check"):
+            return [unusable]  # every stream fails for the same reason
+        problems = [*self._failures.values(), *self.reader.problems()]
+        if self.writer is not None:
+            problems += self.writer.problems()
+        elif self.is_own:
+            cause = "an http(s) mirror is read-only; give the head an s3, gs, az or file URL"
+            problems += (f"stream {stream} is not mirrored: {cause}" for stream in self._owned())
+        return problems + (self._parts.problems if self._parts and self.is_own else [])
+
+    async def run(self) -> None:
+        """Use the store until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            if self.is_own:
+                tasks.create_task(self._check())
+            for name, each in ("reader", self.reader), ("part uploader", self._parts), ("writer", self.writer):
+                if each is not None:
+                    tasks.create_task(self._supervise(name, each.run))
 
     async def _check(self) -> None:
         """Test the store at start, before any stream needs it, and again until it works."""
         while True:
             try:
-                await self._bucket.check()
+                await self.bucket.check()
             except DaemonError as error:
                 if "check" not in self._failures:
                     _log.error("mirror is unusable; continuing without it", reason=str(error))

@@ -1,36 +1,38 @@
-"""Copy the publisher's streams to the mirror in the background.
+"""Copy the publisher's streams to the mirror in the background, and say why one is behind.
 
-Chunks are uploaded before the index that lists them. Chunks that retention removed leave the index first and are
-deleted later, by a second task, so that no version waits for deletes. That task also lists the mirror regularly, and
-whatever has gone missing is uploaded again. The catalog only keeps each stream's prefix, so that a deleted stream can
-be removed from the mirror.
+The writer reads the mirror before it changes anything, because the home may come from a backup. Then one task uploads,
+another lists and deletes, and a third encodes the snapshots that nobody has, so that no version waits for those.
 """
 
 from __future__ import annotations
 
 import asyncio
-import secrets
+import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable
 from typing import Final
 
-import msgspec
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.backoff import doubled
-from ...protocol.chain.shortest_path import plan_route
-from ...protocol.errors import ProtocolError, SealError
-from ...protocol.wire.manifest import MirrorRecord, Route, Transition
-from ...protocol.wire.messages import ObjectKind
-from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path, list_path, seal_list
+from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.errors import ProtocolError
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain
+from ...protocol.swarm.holdings import Holdings
+from ...protocol.wire.manifest import MirrorRecord, Route
+from ...protocol.wire.mirror_index import chunk_path, list_path
 from ...storage.errors import StorageError
-from ..publish.context import PublishContext, signed
+from ..publish.context import PublishContext
+from ..replica.replica import Replica
 from ..runtime.threads import finish
 from . import audit
 from .bucket import Bucket, BucketError
-from .parts import RemoteParts
+from .record import current_record, store_written, written_records
+from .recovery import RecoveryObjects
+from .relay import MirrorRelay
+from .snapshot import upload_snapshot
+from .stream import StreamMirror
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -43,25 +45,14 @@ BEACON_S: Final = 30.0
 
 MAX_WAIT_S: Final = 60.0
 UPLOADS: Final = 4
-_LIST_EVERY_VERSION_UP_TO: Final = 5000  # chunks: five list requests
-_WRITTEN_KEY: Final = "mirrored streams"
+BEHIND_S: Final = 15.0
+"""A version that the mirror lacks for this long is a problem."""
 
+STUCK_S: Final = 20.0
+"""After this long without a new chunk for the latest version, the fleet is taken not to have them."""
 
-@dataclass(slots=True)
-class _Place:
-    """What is known of one stream's place in the mirror."""
-
-    record: MirrorRecord
-    sizes: dict[bytes, int]  # chunks there
-    said: frozenset[bytes] | None = None  # attempts in the list, as this daemon wrote it
-    beacon_at: int = 0  # Unix second of the beacon in it
-    unnamed: dict[bytes, float] = field(default_factory=dict)  # chunks there that the list does not name, since when
-    deleting: frozenset[bytes] = frozenset()
-    index_bytes: int | None = None  # size of the index that this daemon wrote
-    listed_s: float = field(default_factory=time.monotonic)
-    surprises: int = 0  # listings that differed from `sizes`
-    handled: int = 0  # of the surprises
-    lost: int = 0  # objects that went missing and have not been replaced yet
+_NO_STREAM: Final = ""
+"""Stands for the work that comes before all streams."""
 
 
 class _Retries:
@@ -95,7 +86,7 @@ class _Retries:
 
 
 class Writer:
-    """Mirrors the streams that `owns` selects. `look` reads a stream's index and learns its records."""
+    """Mirrors the streams that `owns` selects. `look` reads a stream's index as a host does."""
 
     def __init__(
         self,
@@ -104,80 +95,213 @@ class Writer:
         key: Ed25519PrivateKey,
         owns: Callable[[str], bool],
         look: Callable[[str, MirrorRecord], Awaitable[None]],
+        replica: Callable[[str], Replica | None] = lambda _stream: None,
     ) -> None:
         self._bucket = bucket
+        self._replica = replica
         self._context = context
+        self._driver = context.driver
+        self._gossip = context.driver.swarm.gossip
         self._key = key
         self._owns = owns
         self._look = look
-        self._parts = RemoteParts(bucket, context.driver)
-        self._places: dict[str, _Place] = {}
+        self._recovery = RecoveryObjects(bucket, context.driver)
+        self._has_recovered = False
+        self._relay = MirrorRelay(context.driver.swarm)
+        self._places: dict[str, StreamMirror] = {}
         self._writes = _Retries("could not write to the mirror; will retry")
         self._upkeep = _Retries("could not list or clean up the mirror; will retry")
+        self._snapshots = _Retries("could not make a snapshot for the mirror; will retry")
         self._writing: str | None = None  # the stream
+        self._encoding: str | None = None
+        self._is_busy = False
+        self._awaited: dict[str, tuple[tuple[int, int], float]] = {}  # a version that is not mirrored, and since when
         self._remembering = asyncio.Lock()
-        stored = context.catalog.get(_WRITTEN_KEY)
-        self._written = msgspec.msgpack.decode(stored, type=dict[str, MirrorRecord]) if stored else {}
+        self._written = written_records(context.catalog)
 
     async def run(self) -> None:
         """Mirror until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._repeat(self._writes, self._write))
-            tasks.create_task(self._repeat(self._upkeep, self._maintain))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._repeat(self._writes, self._write))
+                tasks.create_task(self._repeat(self._upkeep, self._maintain))
+                tasks.create_task(self._repeat(self._snapshots, self._replace_snapshot))
+                while True:  # apart from the others, because the store may never answer
+                    self._watch()
+                    await asyncio.sleep(TURN_S)
+        finally:
+            self._driver.wants_snapshot.clear()
+
+    def unread(self) -> str:
+        """Say why the mirror may hold versions that this node does not know, or return ""."""
+        unopened = [each for each in self._gossip.mirrors if self._owns(each) and each not in self._places]
+        for stream in unopened if self._has_recovered else [_NO_STREAM]:
+            return self._writes.errors.get(stream, f"{self._bucket.url} has not been read yet")
+        return min(self._recovery.unreadable(), default="")
 
     def problems(self) -> list[str]:
         """Streams that are not mirrored, and why."""
-        lost = {
-            stream: f"{place.lost} of its objects vanished from the mirror and have not been uploaded again yet"
-            for stream, place in self._places.items()
-            if place.lost
-        }
-        unmirrored = lost | self._writes.errors
+        causes = {stream: cause for stream in self._awaited if (cause := self._why_behind(stream))}
+        causes |= self._writes.errors
+        general = causes.pop(_NO_STREAM, "")
         return [
-            *(f"stream {stream} is not mirrored: {what}" for stream, what in unmirrored.items()),
+            *([f"the mirror is unusable: {general}"] if general and not causes else []),
+            *(f"stream {stream} is not mirrored: {what}" for stream, what in causes.items()),
             *(
                 f"the mirror of stream {stream} cannot be listed or cleaned up: {what}"
                 for stream, what in self._upkeep.errors.items()
                 if stream not in self._writes.errors
             ),
-            *self._parts.problems(),
+            *self._recovery.unreadable(),
         ]
 
+    def _watch(self) -> None:
+        before, self._awaited = self._awaited, {}
+        for stream in filter(self._owns, self._gossip.streams):
+            place, latest = self._places.get(stream), self._gossip.head(stream)
+            newest = place.newest if place else (0, 0)
+            if stream in before and latest is not None and newest < before[stream][0]:
+                self._awaited[stream] = before[stream]
+            elif latest is not None and newest < (latest.epoch, latest.version):
+                self._awaited[stream] = (latest.epoch, latest.version), time.monotonic()
+            if place and place.recipe:
+                self._relay.check(stream, place.recipe.target)
+
+    def _why_behind(self, stream: str) -> str:
+        place, (order, since_s) = self._places.get(stream), self._awaited[stream]
+        if place and place.lost:
+            return f"{place.lost} of its objects vanished from the mirror and have not been uploaded again yet"
+        if time.monotonic() - since_s < BEHIND_S or (place and place.newest >= order):
+            return ""
+        if self._driver.renewal.is_copied:
+            cause = "another daemon runs with the keys of this node"
+        elif stream in self._upkeep.errors:
+            cause = "it cannot be listed"
+        elif place and place.stuck_s >= STUCK_S / 2:
+            version = place.missing[0].version if place.missing else order[1]
+            cause = f"no connected node supplies the chunks of version {version}, so it needs a new snapshot"
+            if stream == self._encoding:
+                cause += ", which is being made"
+            elif stream in self._snapshots.errors:
+                cause += f": {self._snapshots.errors[stream]}"
+        elif place and place.missing:
+            cause = f"the upload of {sum(map(size_of, place.missing)) / 1e6:,.1f} MB has not finished"
+        else:
+            cause = f"{self._bucket.url} is slow to answer"
+        has = f"ends at version {place.newest[1]}" if place and place.recipe else "has no confirmed version"
+        return f"the mirror {has}, because {cause}"
+
     async def _repeat(self, retries: _Retries, work: Callable[[str], Awaitable[None]]) -> None:
-        driver = self._context.driver
         while True:
-            streams = {*filter(self._owns, driver.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
+            streams = {_NO_STREAM, *filter(self._owns, self._gossip.streams), *filter(self._is_deleted, self._written)}
             retries.keep(streams)
             for stream in sorted(streams):
-                if not driver.renewal.is_copied:  # two daemons with one home would write over each other
+                if not self._driver.renewal.is_copied:  # two daemons with one home would write over each other
                     await retries.attempt(stream, work)
-            await asyncio.sleep(TURN_S)
+            if retries is self._writes and self._is_busy:
+                self._is_busy = False
+            else:
+                await asyncio.sleep(TURN_S)
 
     async def _write(self, stream: str) -> None:
-        if self._owns(stream) and not self._is_deleted(stream):
-            self._writing = stream
-            try:
-                await self._bring(stream)
-            finally:
-                self._writing = None
+        self._writing = stream
+        try:
+            if not self._has_recovered:
+                await self._recovery.read()
+                self._has_recovered = True
+            if self._owns(stream) and not self._is_deleted(stream) and (place := await self._place(stream)):
+                await self._bring(stream, place)
+        except BucketError:
+            if stream not in self._places and (record := self._gossip.mirrors.get(stream)):
+                with contextlib.suppress(BucketError, ProtocolError):  # it may still get its weights back
+                    await self._look(stream, record)
+            raise
+        finally:
+            self._writing = None
+
+    async def _place(self, stream: str) -> StreamMirror | None:
+        """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""
+        record = self._gossip.mirrors.get(stream) or current_record(self._context, self._key, stream, self._bucket.url)
+        if stream not in self._places or self._places[stream].record.place != record.place:
+            if stream not in self._written:
+                await self._remember(stream, record)
+            place = StreamMirror(self._bucket, self._context, record, UPLOADS)
+            await place.open([*self._recovery.records(record.place), self._written[stream]])
+            self._places[stream] = place
+        return self._places[stream] if self._owns(stream) and not self._is_deleted(stream) else None
+
+    async def _bring(self, stream: str, place: StreamMirror) -> None:
+        record = current_record(self._context, self._key, stream, self._bucket.url)
+        await self._recovery.write(record, None if place.record.key == record.key else place.record)
+        await self._remember(stream, record)
+        self._is_busy |= await place.update(record, BEACON_S)
+        self._driver.wants_snapshot.discard(stream)
+        if place.stuck_s >= STUCK_S and not self._has_fresh_snapshot(stream, place):
+            self._driver.wants_snapshot.add(stream)
+
+    def _has_fresh_snapshot(self, stream: str, place: StreamMirror) -> bool:
+        """Whether the nodes that made the missing chunks are still connected, so that new ones would fare no better."""
+        chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
+        missing = [each for each in chain if each.attempt not in place.contents.whole]
+        makers = {part.node for each in missing for part in each.parts if part.count}
+        return bool(makers) and makers <= {peer.node for peer in self._driver.swarm.connected()}
+
+    async def _replace_snapshot(self, stream: str) -> None:
+        """Make a snapshot for a mirror that is stuck. A head that has a slot makes its own, in `Snapshots`."""
+        place, replica, swarm = self._places.get(stream), self._replica(stream), self._driver.swarm
+        if not (place and replica and place.stuck_s >= STUCK_S and stream in swarm.downloader.planner.seeding):
+            return
+        holdings = Holdings.of(swarm, stream)
+        recipe, order = holdings.newest(), holdings.newest_order()
+        if not (recipe and order and self._owns(stream)) or order <= place.newest:
+            return
+        if order[0] != self._gossip.streams[stream].epoch:
+            return  # this key cannot sign for it
+
+        def snapshots_from(first: tuple[int, int]) -> set[bytes]:
+            return {p.attempt for p in self._gossip.routes(stream) if p.kind is Route.FULL and p.order >= first}
+
+        def is_overtaken() -> bool:
+            return place.newest >= order or not known.issuperset(snapshots_from((order[0], order[1] + 1)))
+
+        if (known := snapshots_from(order)) & place.contents.whole:
+            return
+        self._encoding = stream
+        work = asyncio.create_task(
+            upload_snapshot(self._context, self._key, replica.reader, recipe.target, place.contents)
+        )
+        try:
+            while not work.done() and self._owns(stream) and not is_overtaken():
+                await asyncio.wait([work], timeout=TURN_S)
+        finally:
+            work.cancel()
+            await finish(asyncio.wait([work]))
+            self._encoding = None
+        if not work.cancelled():
+            work.result()
 
     async def _maintain(self, stream: str) -> None:
         if self._is_deleted(stream):
-            if self._writing != stream:  # an upload in progress would outlive the deletion
+            if stream not in (self._writing, self._encoding):  # an upload in progress would outlive the deletion
                 await self._delete(stream)
         elif place := self._places.get(stream):
-            if time.monotonic() - place.listed_s >= audit.interval_s(len(place.sizes)):
-                await self._compare(place)
-            await self._delete_stale(place)
+            if time.monotonic() - place.contents.listed_s >= audit.interval_s(len(place.contents.sizes)):
+                await place.compare()
+                await self._recovery.audit(place.record.place)
+            if place.may_delete and stream != self._encoding:
+                await place.contents.delete_unnamed(GRACE_S)
 
     def _is_deleted(self, stream: str) -> bool:
         """Return whether the mirror still holds a deleted stream of this name."""
         written = self._written.get(stream)
-        return written is not None and written.epoch <= self._context.driver.swarm.gossip.deleted.get(stream, -1)
+        return written is not None and written.epoch <= self._gossip.deleted.get(stream, -1)
 
     async def _delete(self, stream: str) -> None:
         record = self._written[stream]
         self._places.pop(stream, None)
+        self._driver.mirror_holds(stream, frozenset())
+        self._driver.wants_snapshot.discard(stream)
+        await self._recovery.write(record)
         await self._bucket.delete([list_path(record)])
         names = (await audit.list_contents(self._bucket, record)).chunks
         await self._bucket.delete(chunk_path(record, name) for name in names)
@@ -188,189 +312,5 @@ class Writer:
         async with self._remembering:
             written = {name: each for name, each in (self._written | {stream: record}).items() if each is not None}
             if written != self._written:
-                await finish(
-                    asyncio.to_thread(self._context.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written))
-                )
+                await finish(asyncio.to_thread(store_written, self._context.catalog, written))
                 self._written = written
-
-    async def _bring(self, stream: str) -> None:
-        """Have the mirror hold what is complete here. Raises BucketError, ProtocolError and StorageError."""
-        if self._parts.patches(stream, arrived=False):
-            place = await self._place(stream)
-            await self._parts.check(place.record, place.sizes)
-        transitions = self._complete(stream)
-        if not transitions:
-            return
-        place = await self._place(stream)
-        transitions = self._complete(stream)  # the list may have told of more
-        if not transitions or self._is_done(stream, place, transitions):
-            return
-        surprises, sizes = place.surprises, self._sizes(transitions)
-        if not place.deleting.isdisjoint(sizes):
-            return  # the delete could overtake an upload
-        place.unnamed = {name: since_s for name, since_s in place.unnamed.items() if name not in sizes}
-        await self._upload(place, [name for name, size in sizes.items() if place.sizes.get(name) != size])
-        if place.said != frozenset(each.attempt for each in transitions):
-            await self._confirm(place, sizes)
-        if self._is_deleted(stream) or any(place.sizes.get(name) != size for name, size in sizes.items()):
-            return  # some were deleted meanwhile, here or there: another look
-        await self._say(stream, place, transitions)
-        named, now_s = sizes | self._sizes(self._parts.patches(stream, arrived=False)), time.monotonic()
-        stale = (name for name in (*place.sizes, *place.unnamed) if name not in named)
-        place.unnamed = {name: place.unnamed.get(name, now_s) for name in stale}
-        place.handled = surprises
-        if place.surprises == surprises:
-            place.lost = 0
-
-    def _is_done(self, stream: str, place: _Place, transitions: list[Transition]) -> bool:
-        """Whether everything is as it should be: looked at twice a second, so without counting chunks."""
-        named = frozenset(each.attempt for each in transitions)
-        return named == place.said and place.handled == place.surprises and not self._is_old(stream, place)
-
-    def _is_old(self, stream: str, place: _Place) -> bool:
-        """Whether the list's beacon is to be replaced by a newer one."""
-        beacon = self._context.driver.swarm.gossip.beacons.get(stream)
-        return beacon is not None and beacon[0].at - place.beacon_at >= BEACON_S
-
-    def _complete(self, stream: str) -> list[Transition]:
-        """Transitions of which every chunk is here, if they lead to the newest version: else nothing is touched."""
-        driver = self._context.driver
-        head = driver.swarm.gossip.head_digest(stream)
-        here = driver.view.complete(stream) + self._parts.patches(stream, arrived=True)
-        bases = frozenset(each.target for each in here if each.kind is Route.BASE)
-        if head is None or plan_route(bases, head, here, lambda each: sum(part.size for part in each.parts)) is None:
-            return []
-        return here
-
-    async def _place(self, stream: str) -> _Place:
-        """The stream's place, seen at first for what is in it already."""
-        record = self._record(stream)
-        await self._remember(stream, record)
-        place = self._places.get(stream)
-        if place is None:
-            found = await audit.list_contents(self._bucket, record)
-            try:
-                if found.index_bytes is not None:
-                    # A head that was restored from a backup learns here what it had published since.
-                    await self._look(stream, record)
-            except LaterKeyError:
-                raise  # somebody else is the publisher now
-            except SealError as error:
-                _log.warning("replacing the mirror's unreadable index", stream=stream, reason=str(error))
-            place = self._places[stream] = _Place(record, found.chunks)
-        elif place.record != record:
-            place.record, place.said = record, None
-        return place
-
-    def _record(self, stream: str) -> MirrorRecord:
-        """Place and key of the mirror; another key when the epoch is new or a member was shut out since."""
-        gossip = self._context.driver.swarm.gossip
-        known, epoch, revoked = gossip.mirrors.get(stream), gossip.streams[stream].epoch, gossip.members.revoked
-        if known is None or known.epoch != epoch or known.serial < revoked:
-            place = secrets.token_bytes(16) if known is None else known.place
-            record = MirrorRecord(stream, epoch, revoked, place, secrets.token_bytes(32))
-            self._context.announce([signed(ObjectKind.MIRROR, record, self._key)])
-        return gossip.mirrors[stream]
-
-    def _sizes(self, transitions: Iterable[Transition]) -> dict[bytes, int]:
-        """Every chunk of these transitions, lists included, with its size; those of the oldest version first."""
-        series = self._context.driver.swarm.downloader.inventory.patches
-        ordered = sorted(transitions, key=lambda each: (each.epoch, each.version, each.kind))
-        mine = [series[each.attempt] for each in ordered]
-        return {name: size for each in mine for name, size in (*each.meta, *each.chunks.values())}
-
-    async def _upload(self, place: _Place, names: list[bytes]) -> None:
-        """Copy chunks, a few at a time, within the upload limit. Raises the first BucketError."""
-        if not names:
-            return
-        waiting = iter(names)
-        errors: list[BucketError] = []
-
-        async def work() -> None:
-            for name in waiting:
-                data = await self._context.driver.peers.load(name)
-                if data is None or errors:
-                    return
-                try:
-                    await self._bucket.put(chunk_path(place.record, name), data, immutable=True)
-                except BucketError as error:
-                    errors.append(error)
-                    return
-                place.sizes[name] = len(data)
-
-        async with asyncio.TaskGroup() as tasks:
-            for _ in range(min(UPLOADS, len(names))):
-                tasks.create_task(work())
-        if errors:
-            raise errors[0]
-
-    async def _say(self, stream: str, place: _Place, transitions: list[Transition]) -> None:
-        """Write the list, if it says something else than it did."""
-        gossip = self._context.driver.swarm.gossip
-        attempts = frozenset(each.attempt for each in transitions)
-        if attempts == place.said and not self._is_old(stream, place):
-            return
-        bodies = {name for name, each in gossip.transitions.items() if each.attempt in attempts}
-        objects = gossip.words_for(stream, bodies | {each.target for each in transitions})
-        beacon = gossip.beacons.get(stream)
-        if beacon is not None:
-            objects.append((ObjectKind.BEACON, beacon[1]))
-        sealed = await asyncio.to_thread(seal_list, objects, place.record, secrets.token_bytes(NONCE_BYTES))
-        place.index_bytes = None
-        await self._bucket.put(list_path(place.record), sealed)
-        place.index_bytes = len(sealed)
-        is_news, place.said = attempts != place.said, attempts
-        place.beacon_at = beacon[0].at if beacon is not None else 0
-        if is_news:
-            newest = max(each.version for each in transitions)
-            _log.info("mirrored", stream=stream, version=newest, transitions=len(transitions), chunks=len(place.sizes))
-
-    async def _confirm(self, place: _Place, sizes: dict[bytes, int]) -> None:
-        """Look for lost chunks before a new index promises them.
-
-        Listing a large mirror would delay the version, so there the oldest chunk stands for all: a lifecycle rule
-        deletes it first.
-        """
-        if len(place.sizes) > _LIST_EVERY_VERSION_UP_TO:
-            oldest, size = next(iter(sizes.items()))
-            if await self._bucket.size(chunk_path(place.record, oldest)) == size:
-                return
-        await self._compare(place)
-
-    async def _compare(self, place: _Place) -> None:
-        """List the mirror and correct what `place` says of it. Uploads and deletes may run meanwhile."""
-        expected, stale, index = dict(place.sizes), set(place.unnamed), place.index_bytes
-        found = await audit.list_contents(self._bucket, place.record)
-        place.listed_s = time.monotonic()
-        changed = [name for name, size in expected.items() if found.chunks.get(name) != size and name in place.sizes]
-        lost = sum(name not in place.unnamed for name in changed)
-        for name in changed:
-            del place.sizes[name]
-        unknown = found.chunks.keys() - expected.keys() - stale - place.sizes.keys()
-        place.sizes |= {name: found.chunks[name] for name in unknown}
-        if index == place.index_bytes and index not in (None, found.index_bytes):
-            place.index_bytes, lost = None, lost + 1
-        if lost or unknown:
-            place.surprises += 1
-        if lost:
-            place.said, place.lost = None, place.lost + lost
-            self._parts.recheck(place.record.stream)
-            _log.warning(
-                "objects vanished from the mirror; uploading them again",
-                stream=place.record.stream,
-                objects=lost,
-                remedy="exempt mirror.url from the bucket's lifecycle rules",
-            )
-
-    async def _delete_stale(self, place: _Place) -> None:
-        """Delete the chunks that the index has not named for a while."""
-        now_s = time.monotonic()
-        place.deleting = frozenset(name for name, since_s in place.unnamed.items() if now_s - since_s >= GRACE_S)
-        try:
-            for name in place.deleting:
-                place.sizes.pop(name, None)
-            await self._bucket.delete(chunk_path(place.record, name) for name in place.deleting)
-            for name in place.deleting:
-                place.unnamed.pop(name, None)
-        finally:
-            place.deleting = frozenset()

@@ -64,6 +64,8 @@ def is_catching_up(swarm: Swarm, home: Path, started_s: float) -> bool:
         needs_peer = marker.stat().st_size > 0
     except FileNotFoundError:
         return False
+    if swarm.downloader.mirror_fallback.unread() and (now_s < started_s + WAIT_S or not _reaches_a_copy(swarm)):
+        return True
     followed = swarm.downloader.planner.following
     if any(map(swarm.is_receiving_history, followed)):
         return True
@@ -72,13 +74,25 @@ def is_catching_up(swarm: Swarm, home: Path, started_s: float) -> bool:
     return needs_peer or bool(links) or now_s < started_s + WAIT_S
 
 
+def _reaches_a_copy(swarm: Swarm) -> bool:
+    """Whether a peer has any version. A node that has just joined knows no more than the backup."""
+    return any(peer.record and peer.record.all_heads for peer in swarm.connected())
+
+
 async def wait_for_peers(swarm: Swarm, home: Path) -> None:
-    """Delay the first publish after a restore until peers have reported their latest versions.
+    """Delay the first publish after a restore until the mirror and the peers have reported their latest versions.
 
     Raises RefusedError if none is reached and the marker is not empty: the backup listed peers, or the head has moved.
+    It also does if the mirror cannot be read and no peer has a version.
     """
     marker, started_s = home / RESTORED, time.monotonic()
     while is_catching_up(swarm, home, started_s):
+        cause = swarm.downloader.mirror_fallback.unread()
+        if cause and time.monotonic() >= started_s + WAIT_S and not _reaches_a_copy(swarm):
+            raise RefusedError(
+                f"this head was restored from a backup and its mirror may hold later versions ({cause}): "
+                f"make the mirror readable, or delete {marker} if nothing was published after the backup"
+            )
         if not any(swarm.connected()) and time.monotonic() >= started_s + WAIT_S and marker.stat().st_size:
             raise RefusedError(
                 "this head was restored from a backup and reaches no peer, so it may not know the latest version: "

@@ -132,13 +132,19 @@ class Assembly:
     def snapshot_due(self, full_every: int) -> bool:
         """Return whether a new host's patch chain is missing, too long, or has left with a trainer node."""
         grant = self.grant
+        if grant.stream in self._driver.wants_snapshot:
+            return True
         chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
         online = self._driver.swarm.presence.online()
         hosts = (node for node, record in online.items() if grant.stream not in record.seeding)
         holdings = Holdings.of(self._driver.swarm, grant.stream, (*self._nodes, *hosts))
         if not chain or holdings.without({MIRROR}).recipe(grant.parent) is None:  # not every host reads the mirror
             return True
-        return bool(due_anchors(grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every))
+        by_number = self._driver.swarm.has_old_followers(grant.stream)
+        due = due_anchors(
+            grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every, by_number=by_number
+        )
+        return bool(due)
 
     async def announce(self, mode: Mode, numberings: Sequence[Numbering]) -> None:
         """Announce a streamed patch, and list its chunks from now on. Raises MessageError for ranges that overlap."""

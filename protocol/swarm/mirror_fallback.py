@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -55,6 +55,8 @@ class MirrorFallback:
         self._failures: Counter[bytes] = Counter()  # chunk name -> consecutive failed downloads
         self._lacking: dict[bytes, float] = {}  # publish ID -> end of its exclusion for a missing chunk
         self._silent: dict[bytes, float] = {}  # the same for a mirror that does not answer
+        self.unread: Callable[[], str] = lambda: ""
+        """On a head, says why its mirror may hold versions that it does not know. Empty once it has read it."""
 
     def holds(self, stream: str, attempts: frozenset[bytes]) -> None:
         """Set the patches of a stream that the mirror holds completely."""
@@ -65,10 +67,10 @@ class MirrorFallback:
         """Whether a stream needs chunks that no peer has offered for a while, which the mirror may have."""
         return any(patch.stream == stream for patch, _, _ in self._unoffered(now_s))
 
-    def orders(self, limit_bytes: int, now_s: float) -> list[Order]:
+    def orders(self, limit_bytes: int, now_s: float, selects: Callable[[str], bool] = lambda _: True) -> list[Order]:
         """Return the chunks to download now: at most `limit_bytes`, unless a single chunk is larger.
 
-        The order starts at a random chunk, so that neighbors download different ones.
+        The order starts at a random chunk, so that neighbors download different ones. `selects` picks the streams.
         """
         for kept in (self._failed_until_s, self._lacking, self._silent):
             for key in [key for key, until_s in kept.items() if until_s <= now_s]:
@@ -77,7 +79,7 @@ class MirrorFallback:
         orders: list[Order] = []
         room = limit_bytes
         for patch, meta, data in self._unoffered(now_s):
-            if patch.attempt not in self._held.get(patch.stream, ()):
+            if patch.attempt not in self._held.get(patch.stream, ()) or not selects(patch.stream):
                 continue
             for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(meta)), self._shuffled(data)):
                 name, size = patch.entry(ordinal)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 import click
@@ -63,6 +64,7 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
     help="A running peer, if the backup lists none; repeatable.",
 )
 @click.option("--slot-dir", metavar="DIR", type=click.Path(path_type=Path), help="New directory for checkpoints.")
+@click.option("--mirror", metavar="URL", help="The mirror, if it was set or moved after the backup.")
 @options.home
 @options.json
 def restore(
@@ -72,6 +74,7 @@ def restore(
     advertise: tuple[str, ...],
     seed: tuple[str, ...],
     slot_dir: Path | None,
+    mirror: str | None,
     home: Home,
     as_json: bool,
 ) -> None:
@@ -89,7 +92,12 @@ def restore(
     if seed:
         node["seeds"] = seed
     storage = {"slot_dir": slot_dir.expanduser().absolute()} if slot_dir else {}
-    own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, {"node": node, "storage": storage})
+    changes: dict[str, Mapping[str, object]] = {
+        "node": node,
+        "storage": storage,
+        "mirror": {} if mirror is None else {"url": mirror},
+    }
+    own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, changes)
     addresses = Config.load(home).node.addresses
     if as_json:
         console.print_json({"home": str(home.root), "node": own.node_id.hex(), "addresses": addresses})

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import partial
 from typing import Final
 
 import structlog
 
+from ....protocol.ids import digest
 from ....storage.chunk_store import ChunkFile, ChunkStore
 from ....storage.errors import ChunkCorruptError, StorageError
 from ...config.schema import Limits
@@ -36,6 +38,7 @@ class Kept(Enum):
     STORED = auto()
     DAMAGED = auto()
     NO_ROOM = auto()
+    DIVERTED = auto()
 
 
 class ChunkIo:
@@ -55,6 +58,7 @@ class ChunkIo:
         self._paused_until_s = 0.0
         self._resume_scheduled = False
         self._closed = False
+        self._diverted: dict[bytes, asyncio.Future[bytes]] = {}
         self.is_paused = False
         """Whether reading from the data connections is paused, so that no peer can deliver."""
 
@@ -121,9 +125,24 @@ class ChunkIo:
         """Wait until the download limit allows more data."""
         await asyncio.sleep(max(self._paused_until_s - time.monotonic(), 0.0))
 
+    @contextlib.contextmanager
+    def diverting(self, name: bytes) -> Iterator[asyncio.Future[bytes]]:
+        """Give a chunk that arrives to the caller instead of the store. Peers are then not told of it."""
+        arrival = self._diverted[name] = asyncio.get_running_loop().create_future()
+        try:
+            yield arrival
+        finally:
+            self._diverted.pop(name, None)
+
     async def keep(self, name: bytes, body: bytearray | memoryview) -> Kept:
         """Verify a chunk and store it."""
         try:
+            if (arrival := self._diverted.get(name)) is not None:
+                if await self._threads.do(partial(digest, body)) != name:
+                    return Kept.DAMAGED
+                if not arrival.done():
+                    arrival.set_result(bytes(body))
+                return Kept.DIVERTED
             await self._threads.do(partial(self._store.put, name, body))
         except ChunkCorruptError:
             return Kept.DAMAGED

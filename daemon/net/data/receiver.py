@@ -77,6 +77,8 @@ class Receiver:
             case Kept.NO_ROOM:
                 self._swarm.downloader.hold_off(now_s + FULL_DISK_WAIT_S)
                 self._swarm.chunk_not_stored(number, name, now_s)
+            case Kept.DIVERTED:
+                self._swarm.chunk_not_stored(number, name, now_s)
         self._run_effects()
 
     async def _store(self, name: bytes, body: bytearray | memoryview, scope: Scope) -> Kept:

@@ -23,7 +23,8 @@ from support.streams import model, read_tree, write_tree
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, writer
+from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, stream, writer
+from patchswarm.daemon.mirror.record import inherited_url, written_records
 from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
@@ -31,7 +32,7 @@ from patchswarm.daemon.publish import heartbeat
 from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.swarm import mirror_fallback
-from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
+from patchswarm.protocol.wire.manifest import MirrorRecord, Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
 from patchswarm.protocol.wire.signatures import sign
@@ -42,7 +43,7 @@ STREAM = "secret-run"
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
-    for module in (reader, writer):
+    for module in (reader, service, writer):
         monkeypatch.setattr(module, "TURN_S", 0.02)
     monkeypatch.setattr(service, "RETRY_S", 0.1)
     monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
@@ -115,15 +116,18 @@ async def published(head, root, steps):
     return made.slot.version
 
 
+def session(node):
+    (only,) = node.node._mirroring._sessions.values()
+    return only
+
+
 async def mirrored_up_to(head, version):
     """Wait until the mirror's list holds a version."""
-    (writing,) = [head.node._mirroring._writer]
 
     def holds():
-        place = writing._places.get(STREAM)
         routes = head.driver.swarm.gossip.routes(STREAM)
         made = {each.attempt for each in routes if each.version == version}
-        return made and place is not None and place.said is not None and made <= place.said
+        return made and made <= head.driver.swarm.downloader.planner.mirrored.get(STREAM, set())
 
     await until(holds)
 
@@ -287,8 +291,8 @@ async def test_an_old_list_takes_nobody_back(root, place):
     async with Single(*member).running() as cut_off:
         await cut_off.committed(STREAM, 2)
         place.list.write_bytes(old)
-        looked = cut_off.node._mirroring._reader._looked_s[STREAM]
-        await until(lambda: cut_off.node._mirroring._reader._looked_s[STREAM] > looked)
+        looked = session(cut_off).reader._looked_s[STREAM]
+        await until(lambda: session(cut_off).reader._looked_s[STREAM] > looked)
         await until(lambda: len(cut_off.driver.swarm.downloader.planner.mirrored[STREAM]) == 1)
         assert cut_off.node.service.status(STREAM).current.version == 2
         assert cut_off.driver.swarm.gossip.head(STREAM).version == 2
@@ -394,9 +398,9 @@ async def test_a_chunk_stays_for_a_while_after_the_list_has_ceased_to_name_it(ro
     foreign.write_bytes(b"not ours")
     async with Single(head_home, head_config).running() as head:
         await mirrored_up_to(head, 1)
-        await until(lambda: head.node._mirroring._writer._places[STREAM].unnamed)
+        await until(lambda: session(head).writer._places[STREAM].contents.unnamed)
         assert orphan.exists()
-        unnamed = head.node._mirroring._writer._places[STREAM].unnamed
+        unnamed = session(head).writer._places[STREAM].contents.unnamed
         unnamed[bytes.fromhex(orphan.name)] -= writer.GRACE_S
         await until(lambda: not orphan.exists())
         assert foreign.exists()
@@ -419,7 +423,7 @@ async def test_a_restart_copies_only_what_is_not_there_yet(root, place, monkeypa
     monkeypatch.setattr(writer.Bucket, "put", counted)
     await publish_more(head, root)
     assert sorted(put[:2]) == sorted([lost.name, torn.name])
-    assert set(put[2:]) == {"objects"}
+    assert set(put[2:]) <= {"objects"}
     assert torn.read_bytes() == truth
 
 
@@ -433,6 +437,8 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
     async with Single(head_home, head_config).running() as head:
         for steps in range(3):
             assert await published(head, root, steps) == steps + 1
+        monkeypatch.setattr(writer, "BEHIND_S", 0.0)
+        await until(lambda: has_problem(head, "at-all is slow to answer"))
 
 
 async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypatch):
@@ -443,7 +449,7 @@ async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypa
     head_home, head_config = a_head(root, place)
     async with Single(head_home, head_config).running() as head:
         await published(head, root, 0)
-        await until(head.node._mirroring._writer.problems)
+        await until(session(head).writer.problems)
         (problem,) = head.node.service.node().problems  # not repeated for each stream
         assert "no such directory" in problem
         place.folder.mkdir()
@@ -467,16 +473,18 @@ async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_
 async def test_a_head_that_knows_of_no_way_in_touches_nothing(root, place, monkeypatch):
     """A new head in the place of a lost one must not empty the last copy that there is."""
     head, _ = await with_one_version(root, place)
-    before = place.files
+    before = place.chunks
     for lost in ("chunks", "slots"):
         shutil.rmtree(head[0].root / lost)
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
     monkeypatch.setattr(reader.Reader, "_take", lambda *_: asyncio.sleep(0, Kept.NO_ROOM))
     async with Single(*head).running() as emptied:
         await until(lambda: STREAM in emptied.driver.swarm.gossip.mirrors)
-        for _ in range(3):
-            await emptied.node._mirroring._writer._bring(STREAM)
-        assert place.files == before
+        await mirrored_up_to(emptied, 1)
+        await until(lambda: session(emptied).writer._places[STREAM].may_delete)
+        await session(emptied).writer._maintain(STREAM)
+        assert place.chunks == before
+        assert len(emptied.driver.swarm.downloader.planner.mirrored[STREAM]) == 1
 
 
 async def test_where_a_web_server_is_the_mirror_its_publisher_only_reads(root, place):
@@ -484,7 +492,7 @@ async def test_where_a_web_server_is_the_mirror_its_publisher_only_reads(root, p
         head_home, head_config = a_head(root, Place(place.folder, url))
         async with Single(head_home, head_config).running() as head:
             await published(head, root, 0)
-            assert head.node._mirroring._writer is None
+            await until(lambda: has_problem(head, "read-only"))
     assert not place.files
 
 
@@ -549,7 +557,7 @@ async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_publishe
 
 @pytest.mark.parametrize("limit", [5000, 0], ids=["small", "large"])
 async def test_a_version_counts_as_mirrored_only_once_expired_chunks_are_back(root, place, monkeypatch, limit):
-    monkeypatch.setattr(writer, "_LIST_EVERY_VERSION_UP_TO", limit)
+    monkeypatch.setattr(stream, "_LIST_EVERY_VERSION_UP_TO", limit)
     head, member = await with_one_version(root, place)
     async with Single(*head).running() as running:
         await mirrored_up_to(running, 1)
@@ -563,9 +571,10 @@ async def test_a_version_counts_as_mirrored_only_once_expired_chunks_are_back(ro
 async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, place, monkeypatch):
     async with Single(*a_head(root, place)).running() as head:
         await mirrored_up_to(head, await published(head, root, 0))
-        monkeypatch.setattr(writer.Writer, "_complete", lambda *_: [])
+        monkeypatch.setattr(head.driver.peers, "load", lambda _: asyncio.sleep(0))
         LOSSES["a chunk"](place)
         await until(lambda: has_problem(head, "vanished"))
+        assert not head.driver.swarm.downloader.planner.mirrored[STREAM]
 
 
 @pytest.mark.extended
@@ -588,7 +597,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         assert not all(map(head.store.has, before))
 
         async def denied_to_the_trainer(self, folder):
-            if self is trainer.node._mirroring._bucket:
+            if self is session(trainer).bucket:
                 raise bucket.AccessDeniedError(folder)
             return await listing(self, folder)
 
@@ -697,7 +706,7 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
     async with Single(*a_head(root, Place(root, "s3://weights"))).running() as head:
         await until(lambda: has_problem(head, name if validated else "the mirror is unusable"))
         await published(head, root, 0)
-        await until(head.node._mirroring._writer.problems)
+        await until(session(head).writer.problems)
         assert await published(head, root, 1) == 2
 
 
@@ -754,5 +763,54 @@ async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root,
         await running.driver.accept(ObjectKind.STREAM, deletion)
     away.rename(place.folder)
     async with Single(*head).running() as running:
-        await until(lambda: not running.node._mirroring._writer._written)
-    assert place.files == {}
+        await until(lambda: not written_records(running.catalog))
+    assert [path.parent.parent.name for path in place.files] == ["recovery"]
+
+
+# -- the head's URL on other nodes ---------------------------------------------------------------------------
+
+
+async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_directory(root, place):
+    home, config = a_head(root, place)
+    member_home, member_config = a_member(root, home, config, place)
+    async with (
+        Single(home, config).running() as head,
+        Single(member_home, mirroring(member_config, "")).running() as member,
+    ):
+        await mirrored_up_to(member, await published(head, root, 0))
+        assert session(member)._parts is None
+        first = member.driver.swarm.gossip.mirrors[STREAM]
+        for folder in (root / name for name in "abcde"):
+            folder.mkdir()
+            head.node.reconfigure(mirroring(config, url := f"file://{folder}"))
+            await until(lambda: list(member.node._mirroring._sessions) == [url] and any(folder.glob("*/objects")))  # noqa: B023
+            assert open_list(Place(folder).list.read_bytes(), first)
+        head.node.reconfigure(mirroring(config, ""))
+        await until(lambda: not member.node._mirroring._sessions and not head.node._mirroring._sessions)
+        for node in head, member:
+            await until(lambda: not node.driver.swarm.downloader.planner.mirrored[STREAM])  # noqa: B023
+            assert not has_problem(node, "mirror")
+
+
+@pytest.mark.parametrize("lacks", ["obstore", "the directory"])
+async def test_an_inherited_mirror_that_is_out_of_reach_troubles_no_host(root, place, monkeypatch, lacks):
+    _, (home, config) = await with_one_version(root, place)
+    if lacks == "obstore":
+        monkeypatch.delitem(sys.modules, bucket.__name__)
+        monkeypatch.setitem(sys.modules, "obstore", None)
+    else:
+        shutil.rmtree(place.folder)
+    async with Single(home, mirroring(config, "")).running() as host:
+        assert whole(root, 0, await host.committed(STREAM, 1))
+        await until(lambda: host.node._mirroring._problems_at(place.write))
+        assert not has_problem(host, "mirror")
+        assert host.node.service.status(STREAM).last_error is None
+    for lost in ("chunks", "slots"):
+        shutil.rmtree(home.root / lost)
+    async with Single(home, mirroring(config, "")).running() as host:
+        await until(lambda: has_problem(host, lacks.removeprefix("the ")))
+
+
+@pytest.mark.parametrize("url", ["", "http://127.0.0.1/x", "s3://key:secret@bucket", "s3://b?x=1", "ftp://x", "s3://["])
+def test_a_url_that_no_head_writes_to_is_not_inherited(url):
+    assert inherited_url(MirrorRecord(STREAM, 1, 0, bytes(16), bytes(32), url)) == ""

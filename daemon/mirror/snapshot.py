@@ -1,0 +1,71 @@
+"""Encode a snapshot straight into the mirror, from the copies of other nodes.
+
+A head without a copy of the model needs this once the fleet has dropped the chunks of the last snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Final
+
+import structlog
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
+
+from ...protocol.ids import digest
+from ...protocol.wire.encryption import INDEX_ENTRY, seal_blob
+from ...protocol.wire.manifest import BlobRef, Opening, OpeningPart, Route, TransitionPart
+from ..publish.announcement import Announcer
+from ..publish.context import PublishContext
+from ..publish.window_encoder import WindowEncoder
+from ..replica.building.patch_reader import read_sums
+from ..replica.version_reader import VersionReader
+from ..runtime.threads import together
+from .contents import StreamContents
+
+_log: Final = structlog.get_logger(__name__)
+
+_UPLOADS: Final = 4
+
+
+async def upload_snapshot(
+    context: PublishContext, key: Ed25519PrivateKey, reader: VersionReader, target: bytes, contents: StreamContents
+) -> None:
+    """Upload a snapshot of a version, and then sign it. Nothing may delete unnamed chunks meanwhile.
+
+    Raises BucketError, and NotRetainedError if the version cannot be read.
+    """
+    driver, waiting = context.driver, dict[bytes, bytes]()
+
+    def keep(chunk: bytes | memoryview) -> bytes:
+        waiting[name := digest(chunk)] = bytes(chunk)
+        return name
+
+    def keep_blob(data: bytes, trailer: bytes = b"") -> BlobRef:
+        ref, pieces = seal_blob(data, secrets.token_bytes(32), trailer)
+        waiting.update(zip(dict(ref.chunks), pieces, strict=True))
+        return ref
+
+    async def upload() -> None:
+        while waiting:
+            name, data = waiting.popitem()
+            await driver.peers.chunk_io.throttle_upload(len(data))
+            await contents.put(name, data)
+
+    async with reader.reading(target) as version:
+        original = await reader.patches.patch_to(target)
+        layout = await asyncio.to_thread(lambda: keep_blob(version.layout.encode()))
+        digests = await asyncio.to_thread(lambda: keep_blob(version.digests, read_sums(context.store, original)))
+        own, attempt = OpeningPart(driver.node, secrets.token_bytes(32), 0, layout), secrets.token_bytes(16)
+        opening = Opening(original.stream, *original.order, b"", attempt, version.layout.size, (own,), ())
+        encoder = WindowEncoder(context, reader.window_blocks, keep)
+        await encoder.encode(opening, None, version, drain=lambda: together(upload() for _ in range(_UPLOADS)))
+    index = await asyncio.to_thread(lambda: keep_blob(b"".join(INDEX_ENTRY.pack(*each) for each in encoder.chunks)))
+    await upload()
+    size_bytes = sum(size for _, size in encoder.chunks)
+    part = TransitionPart(own.node, own.key, 0, len(encoder.chunks), size_bytes, layout, digests, index)
+    patch = replace(original, kind=Route.FULL, source=b"", attempt=attempt, parts=(part,))
+    context.announce(Announcer(context, key).sign(patch))
+    await contents.track(patch)
+    _log.info("snapshot created in the mirror", stream=patch.stream, version=patch.version, size_bytes=size_bytes)

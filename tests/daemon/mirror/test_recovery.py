@@ -1,0 +1,212 @@
+"""All machines are lost, and a head comes back from an old backup and the mirror."""
+
+import asyncio
+import shutil
+
+import pytest
+from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
+    STREAM,
+    a_head,
+    a_member,
+    frequent_listings,
+    has_problem,
+    mirrored_up_to,
+    mirroring,
+    place,
+    publish_more,
+    published,
+    quick,
+    session,
+    whole,
+)
+from daemon.single import Single, until
+
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.errors import RefusedError
+from patchswarm.daemon.mirror import bucket, writer
+from patchswarm.daemon.pki import enrollment, rotation
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.publish import restore_guard
+from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
+
+# ruff: noqa: F811
+
+
+class Loss:
+    """A head whose backup is from before it had a mirror or a stream."""
+
+    def __init__(self, root, place):
+        self.root, self.place, self.head = root, place, a_head(root, place)
+        self.home = self.head[0]
+        self.ca_key = Identity.load(self.home).ca_key
+        self.back_up()
+
+    def back_up(self):
+        (self.root / "backup").write_bytes(backup.create(self.home))
+
+    def restored(self):
+        shutil.rmtree(self.home.root)
+        backup.restore(self.root / "backup", self.home, {"mirror": {"url": self.place.write, "poll_s": 0.1}})
+        return Single(self.home, Config.load(self.home)).running()
+
+    async def revoke(self, head):
+        await head.driver.accept(ObjectKind.REVOCATION, sign(Revocation(bytes(32), 1_800_000_000, b""), self.ca_key))
+
+    async def check_new_host(self, head, version, steps):
+        """Enroll a host without a mirror setting, and start it once the head has gone."""
+        home, token = Home.at(self.root / "new"), enrollment.invite(self.home, head.identity, head.config, ttl_s=60)
+        joined = await enrollment.join(token, home, site="b", listen="")
+        await head.stop()
+        async with Single(home, joined.config).running() as host:
+            slot = await host.committed(STREAM, version)
+            assert (slot.version, whole(self.root, steps, slot)) == (version, True)
+
+
+@pytest.fixture
+def loss(root, place, monkeypatch):
+    monkeypatch.setattr(restore_guard, "WAIT_S", 1.0)
+    monkeypatch.setattr(writer, "GRACE_S", 0.0)
+    monkeypatch.setattr(writer, "MAX_WAIT_S", 0.1)
+    return Loss(root, place)
+
+
+def refuse_puts(monkeypatch, part):
+    refused, put = asyncio.Event(), bucket.Bucket.put
+
+    async def refusing(self, path, *arguments, **options):
+        if part in path:
+            refused.set()
+            raise bucket.BucketError("the store is down")
+        await put(self, path, *arguments, **options)
+
+    monkeypatch.setattr(bucket.Bucket, "put", refusing)
+    return refused
+
+
+@pytest.mark.parametrize("since", ["a publish", "an offline CA", "a revocation", "half a change of key"])
+async def test_a_backup_from_before_the_first_publish_opens_the_mirror(root, place, loss, monkeypatch, since):
+    if since == "an offline CA":
+        key = (loss.home.keys / "ca.key").rename(root / "ca.key")
+        loss.back_up()
+        key.rename(loss.home.keys / "ca.key")
+    await publish_more(loss.head, root, 0, 1)
+    if is_revoked := since in ("a revocation", "half a change of key"):
+        with monkeypatch.context() as patched:
+            async with Single(*loss.head).running() as head:
+                refused = refuse_puts(patched, "/objects") if since != "a revocation" else None
+                await mirrored_up_to(head, 2)
+                await loss.revoke(head)
+                await until(
+                    lambda: (
+                        place.list.read_bytes()[17:18] != b"\0"
+                        or (refused and session(head).writer._written[STREAM].serial)
+                    )
+                )
+    before = place.chunks
+    async with loss.restored() as head:
+        assert whole(root, 1, await head.committed(STREAM, 2))
+        assert head.driver.swarm.gossip.members.is_revoked(bytes(32)) == is_revoked
+        assert await published(head, root, 2) == 3
+        await mirrored_up_to(head, 3)
+        assert before.items() <= place.chunks.items()
+        if since != "an offline CA":
+            await loss.check_new_host(head, 3, 2)
+
+
+async def test_a_backup_from_before_a_rotation_serves_the_stream_and_can_adopt_it(root, loss):
+    await publish_more(loss.head, root, 0)
+    rotation.rotate(loss.home, Identity.load(loss.home), loss.ca_key)
+    await publish_more(loss.head, root, 1)
+    async with loss.restored() as head:
+        assert whole(root, 1, await head.committed(STREAM, 2))
+        with pytest.raises(RefusedError, match="publisher adopt"):
+            await published(head, root, 2)
+    assert rotation.adopt(loss.home, Identity.load(loss.home), loss.ca_key, STREAM) == 3
+    async with Single(*loss.head).running() as head:
+        await mirrored_up_to(head, await published(head, root, 3))
+        await loss.check_new_host(head, 3, 3)
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+async def test_a_deleted_stream_does_not_come_back_with_a_backup(root, place, loss, is_made_again):
+    await publish_more(loss.head, root, 0)
+    loss.back_up()
+    async with Single(*loss.head).running() as head:
+        await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord(STREAM, 2, bytes(32), deleted=True), loss.ca_key))
+        await until(lambda: not place.chunks and STREAM in head.node._lifecycle._freed)
+        if is_made_again:
+            await mirrored_up_to(head, version := await published(head, root, 1))
+    async with loss.restored() as head:
+        await until(lambda: head.driver.swarm.gossip.deleted == {STREAM: 2})
+        if is_made_again:
+            await mirrored_up_to(head, version)
+            await loss.check_new_host(head, version, 1)
+        else:
+            assert head.driver.swarm.gossip.next_epoch(STREAM) == 3
+
+
+async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_again(root, loss, monkeypatch):
+    await publish_more(loss.head, root, 0)
+    with monkeypatch.context() as patched:
+        refused = refuse_puts(patched, "/chunks/")
+        async with Single(*loss.head).running() as head:
+            await published(head, root, 1)
+            for _ in range(2):  # the first turn may have begun before the publish
+                await until(refused.is_set)
+                refused.clear()
+    async with loss.restored() as head:
+        assert whole(root, 0, await head.committed(STREAM, 1))
+    async with Single(*loss.head).running() as head:
+        await mirrored_up_to(head, 1)
+        assert await published(head, root, 2) == 3
+        await mirrored_up_to(head, 3)
+        await loss.check_new_host(head, 3, 2)
+
+
+@pytest.mark.parametrize("cause", ["no such directory", "is damaged"])
+async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(root, place, loss, monkeypatch, cause):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
+    await publish_more(loss.head, root, 0)
+    if cause == "is damaged":
+        (path,) = place.folder.glob("recovery/*/*")
+        path.write_bytes(path.read_bytes()[:-1])
+    else:
+        place.folder.rename(root / "away")
+    async with loss.restored() as head, Single(*a_member(root, *loss.head, place)).running():
+        await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
+        with pytest.raises(RefusedError, match=cause):
+            await published(head, root, 1)
+        if cause != "is damaged":
+            (root / "away").rename(place.folder)
+            await mirrored_up_to(head, 1)
+            assert await published(head, root, 2) == 2
+
+
+@pytest.mark.usefixtures("frequent_listings")
+async def test_a_lost_recovery_object_is_written_again(root, place, loss):
+    async with Single(*loss.head).running() as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        (path,) = place.folder.glob("recovery/*/" + "?" * 32)
+        path.unlink()
+        await until(path.exists)
+    async with loss.restored() as head:
+        assert whole(root, 0, await head.committed(STREAM, 1))
+
+
+async def test_the_mirror_keeps_a_snapshot_that_the_head_has_deleted(root, loss):
+    async with Single(*loss.head).running() as head:
+        await published(head, root, 0)
+        (snapshot,) = head.driver.swarm.downloader.inventory.patches.values()
+        await mirrored_up_to(head, await published(head, root, 1))
+        for name, _ in (*snapshot.chunks.values(), *snapshot.transition.parts[0].index.chunks):
+            head.store.remove(name)
+    async with Single(*loss.head).running() as head:
+        await loss.revoke(head)
+        await mirrored_up_to(head, await published(head, root, 2))
+        await session(head).writer._maintain(STREAM)
+        assert snapshot.attempt in head.driver.swarm.downloader.planner.mirrored[STREAM]
+        await loss.check_new_host(head, 3, 2)
