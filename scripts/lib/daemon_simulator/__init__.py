@@ -1,0 +1,1 @@
+"""Run whole daemons on a virtual clock, under injected faults. See docs/internals/simulator.md."""

@@ -1,0 +1,68 @@
+"""Model the object store behind the mirror, in place of `Bucket`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+
+from patchswarm.daemon.mirror.bucket import BucketError, Got, NotThereError, TooLongError
+from patchswarm.protocol.ids import digest
+
+from .world import World
+
+URL: Final = "file:///simulated/mirror"
+
+
+class Store:
+    """All machines share it. A share `failing` of the requests fails, before or after it has taken effect."""
+
+    url, is_writable = URL, True
+
+    def __init__(self, world: World) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.failing = 0.0
+        self._world = world
+
+    async def check(self) -> None:
+        """Raise BucketError if the store cannot be reached."""
+        await self._travel()
+
+    async def get(self, path: str, limit_bytes: int, tag: str = "") -> Got | None:
+        """Read an object, unless it still has this tag."""
+        await self._travel()
+        if (data := self.objects.get(path)) is None:
+            raise NotThereError(f"{URL}/{path}: not found")
+        if len(data) > limit_bytes:
+            raise TooLongError(f"{URL}/{path}: longer than {limit_bytes} bytes")
+        return None if tag == digest(data).hex() else Got(data, digest(data).hex())
+
+    async def put(self, path: str, data: bytes | bytearray, **_: object) -> None:
+        """Write an object."""
+        await self._travel()
+        self.objects[path] = bytes(data)
+        await self._travel()
+
+    async def delete(self, paths: Iterable[str]) -> None:
+        """Delete objects."""
+        if paths := list(paths):
+            await self._travel()
+        for path in paths:
+            self.objects.pop(path, None)
+
+    async def size(self, path: str) -> int | None:
+        """Return an object's size, if it exists."""
+        await self._travel()
+        return len(self.objects[path]) if path in self.objects else None
+
+    async def sizes(self, folder: str) -> dict[str, int]:
+        """Return the sizes of the objects below a prefix."""
+        await self._travel()
+        below = sorted(path for path in self.objects if path.startswith(f"{folder}/"))
+        return {path.rpartition("/")[2]: len(self.objects[path]) for path in below}
+
+    async def _travel(self) -> None:
+        scheduler = self._world.scheduler
+        await asyncio.sleep(scheduler.random.expovariate(50))
+        if scheduler.process.host in self._world.network.isolated or scheduler.random.random() < self.failing:
+            raise BucketError(f"{URL}: the request timed out")

@@ -1,0 +1,66 @@
+"""The command line of `scripts/simulate_daemons`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from .runner import Run, run_all
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the seeds, and return 3 if one of them breaks a rule."""
+    options = _parser().parse_args(arguments)
+    seeds = options.seed or range(options.first, options.first + options.seeds)
+    counts: Counter[str] = Counter()
+    failures, cpu_s, simulated_s = {}, 0.0, 0.0
+    for outcome in run_all(map(Run, seeds), options.jobs):
+        counts += outcome.counts
+        cpu_s, simulated_s = cpu_s + outcome.cpu_s, simulated_s + outcome.simulated_s
+        if options.seed:
+            print(*outcome.trace, sep="\n")
+        if outcome.rule:
+            failures[outcome.seed] = outcome.violation
+            print(f"FAILED scripts/simulate_daemons --seed {outcome.seed}: {outcome.violation}", flush=True)
+            if options.traces:
+                options.traces.mkdir(parents=True, exist_ok=True)
+                (options.traces / f"{outcome.seed}.txt").write_text("\n".join(outcome.trace) + "\n")
+    for what, count in [] if options.seed else sorted(counts.items()):
+        if not what.startswith("log: "):
+            print(f"{count:7} {what}")
+    print(
+        f"{len(failures)} of {len(seeds)} seeds failed; {simulated_s:.0f} simulated seconds took {cpu_s:.1f} s of CPU"
+    )
+    if options.json:
+        totals = {"seeds": len(seeds), "simulated_s": simulated_s, "cpu_s": cpu_s}
+        found = {"failures": failures, "counts": dict(sorted(counts.items()))}
+        options.json.write_text(json.dumps(totals | found, indent=2) + "\n")
+    return 3 if failures else 0
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive number")
+    return int(text)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="scripts/simulate_daemons", description="Test whole daemons under injected faults, in simulated time."
+    )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--seeds", type=_positive, default=50, metavar="N", help="run this many seeds (default: 50)")
+    which.add_argument("--seed", type=int, nargs="+", metavar="N", help="run these seeds, and print their traces")
+    parser.add_argument("--first", type=int, default=0, metavar="N", help="the first of the seeds (default: 0)")
+    parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="use this many processes (default: 1)")
+    parser.add_argument("--traces", type=Path, metavar="DIR", help="keep the traces of the seeds that fail")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the counts and failures, or the figures")
+    return parser
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,51 @@
+"""Model an inference engine on a host: it loads the files once, follows by deltas, and checks every version."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from patchswarm.daemon.client.applying import apply_delta
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.errors import VersionNotReadyError
+from patchswarm.daemon.errors import DaemonError, LocalError
+
+from .history import History
+from .machine import Machine
+from .scenario import STREAM
+from .weights import read, tensors
+from .world import World
+
+
+def follow(world: World, history: History, machine: Machine) -> None:
+    """Serve the host's versions for ever."""
+    while True:
+        try:
+            _load_and_follow(world, history, machine)
+        except (LocalError, FileNotFoundError):
+            time.sleep(3)
+        except Exception as error:
+            world.crash("bytes" if isinstance(error, DaemonError) else "crash", f"the engine on {machine}", error)
+
+
+def _load_and_follow(world: World, history: History, machine: Machine) -> None:
+    client, who = Client(machine.socket), f"the engine on {machine}"
+    client.wait(STREAM)
+    status = client.status(STREAM)
+    with client.lease(STREAM, ttl_s=10) as lease:
+        time.sleep(world.scheduler.random.choice((0, 0.1, 2)))  # steps arrive while it loads
+        files, version, label = read(Path(lease.path)), lease.version, lease.info.label
+    history.check_files(who, version, label, files)
+    world.count("engine loads files", f"{machine}, version {version}")
+    weights, is_relative = tensors(files), status.files is not None
+    while True:
+        try:
+            delta = client.delta(STREAM, version, wait_s=60, after_doubts=status.doubts or (), relative=is_relative)
+        except VersionNotReadyError:
+            time.sleep(1)
+            continue
+        if delta.version <= version:
+            world.fail("order", f"{who} got a delta from version {version} to {delta.version}")
+        apply_delta(weights, delta)
+        history.check_weights(who, version := delta.version, delta.label, weights)
+        world.count("engine applies a delta", f"{machine}, version {version}")

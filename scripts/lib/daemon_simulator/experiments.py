@@ -1,0 +1,71 @@
+"""Check the promises by trying them: end the faults, and see which bytes a reader really gets."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .fleet import Fleet
+from .machine import Machine
+from .trainer import Trainer
+
+PATIENCE_S: Final = 200.0
+"""Longer than any of the product's retries and penalties that one run can earn."""
+_MIRROR_S: Final = 80.0
+
+
+def expect(fleet: Fleet, machine: Machine, version: int, rule: str, why: str) -> None:
+    """Require that a node comes to have the exact files of this version or a later one."""
+
+    def has_it() -> bool:
+        return fleet.history.observe(machine) >= version and fleet.pull(machine) >= version
+
+    machine.failure = ""
+    if not fleet.world.until(has_it, PATIENCE_S):
+        status = machine.status()
+        found = status and f"{status.state} at {status.current and status.current.version}"
+        error = status.last_error.detail if status and status.last_error else machine.failure
+        fleet.world.fail(rule, f"{machine} does not get version {version}, although {why} ({found}; {error})")
+
+
+def new_host(fleet: Fleet) -> Machine:
+    """Return a host that has just joined."""
+    return fleet.join() or fleet.world.fail("progress", "a new host cannot join")
+
+
+def check_promise(fleet: Fleet, trainer: Trainer) -> None:
+    """Start every machine that still has its disk. Without another publish, a new host must get what is owed."""
+    fleet.heal()
+    if fleet.history.owed:
+        trainer.run_train([each for each in fleet.machines if each.is_scheduled])
+        expect(fleet, new_host(fleet), fleet.history.owed, "promise", fleet.history.reason)
+        fleet.world.count("checked: a new host gets what was promised")
+
+
+def check_pins(fleet: Fleet) -> None:
+    """Each pin must be readable on its node."""
+    for machine, version in fleet.history.pins:
+        if not fleet.world.until(lambda: fleet.pull(machine, version), PATIENCE_S):  # noqa: B023
+            fleet.world.fail("pin", f"{machine} cannot read its pin of version {version}: {machine.failure}")
+        fleet.world.count("checked: a pin is readable")
+
+
+def check_progress(fleet: Fleet, trainer: Trainer) -> None:
+    """Publishing must work, and every host must get the new version."""
+    trainer.model.step(0.01)
+    hosts = fleet.hosts or [new_host(fleet)]
+    if not fleet.world.until(lambda: trainer.prepare() and trainer.publish(), PATIENCE_S):
+        fleet.world.fail("progress", f"publishing still fails: {trainer.failure}")
+    for host in hosts:
+        expect(fleet, host, fleet.history.latest, "progress", "the faults have ended")
+    fleet.world.count("checked: publishing works, and all hosts follow")
+
+
+def check_mirror(fleet: Fleet) -> None:
+    """After all machines are lost, any backup and the mirror must give the latest version."""
+    fleet.world.scheduler.sleep(_MIRROR_S)
+    fleet.world.count("all machines are lost")
+    for machine in list(fleet.machines):
+        fleet.remove(machine)
+    fleet.restore()
+    expect(fleet, new_host(fleet), fleet.history.latest, "mirror", "the mirror had time to get it")
+    fleet.world.count("checked: a backup and the mirror give the latest version")

@@ -1,0 +1,133 @@
+"""Set up a cluster with the commands that an operator would run, and add and remove its machines."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from . import engine, weights
+from .bucket import URL, Store
+from .history import History
+from .machine import Machine, Role
+from .scenario import STREAM
+from .seams import MARGIN_BYTES
+from .world import World
+
+_DOCUMENTED_MODELS: Final = 2.35
+_RECORDS_BYTES: Final = 64 << 10
+"""Room for signed records and journals, which vanish beside a real model."""
+
+
+class Fleet:
+    """A cluster with a running head. `machines` are those whose disks exist."""
+
+    def __init__(self, world: World, store: Store) -> None:
+        self.world, self.store, self.history = world, store, History(world)
+        self.head = head = Machine(world, Role.HEAD)
+        self.machines = [head]
+        self.backups: list[Path] = []
+        self.require(head, "init", "--site", "a", "--listen", f"{head.host.address}:7340")
+        self._configure(head)
+        self._token = self.require(head, "invite", "--uses", 1000)
+        if world.scenario.has_documented_disk:
+            fixed_bytes = head.disk.used_bytes + MARGIN_BYTES + _RECORDS_BYTES
+            head.capacity_bytes = fixed_bytes + int(_DOCUMENTED_MODELS * world.scenario.model_bytes)
+            head.disk.capacity_bytes = head.capacity_bytes
+        head.start()
+
+    @property
+    def hosts(self) -> list[Machine]:
+        """The rollout hosts."""
+        return [each for each in self.machines if each.role is Role.HOST]
+
+    def require(self, machine: Machine, *arguments: object) -> str:
+        """Run a command that must succeed, and return its output."""
+        process = machine.command(*arguments)
+        if process.code:
+            self.world.fail("progress", f"{arguments[0]} fails on {machine}: {process.error}")
+        return process.output.strip()
+
+    def join(self, role: Role = Role.HOST, *, on_demand: bool | None = None) -> Machine | None:
+        """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`."""
+        world, machine = self.world, Machine(self.world, role)
+        site = world.random.choice("ab") if role is Role.HOST and world.scenario.has_two_sites else "a"
+        on_demand = role is Role.HOST and world.chance(0.7) if on_demand is None else on_demand
+        options = ["--site", site, *(["--rebuild", "on_demand"] if on_demand else [])]
+        if machine.command("join", self._token, "--listen", f"{machine.host.address}:7340", *options).code:
+            machine.destroy()
+            return None
+        world.count(f"{role} joins", f"{machine} {' '.join(options)}")
+        self._configure(machine)
+        self.machines.append(machine)
+        self.start(machine)
+        return machine
+
+    def start(self, machine: Machine) -> None:
+        """Start whatever is not running on a machine."""
+        if not machine.is_up and not machine.is_scheduled:
+            self.world.count("daemon starts", machine)
+        machine.start()
+        is_serving = machine.role is Role.HOST and self.world.scenario.has_engines and machine.is_up
+        if is_serving and not machine.process("engine"):
+            self.world.spawn(machine.host, "engine", partial(engine.follow, self.world, self.history, machine))
+
+    def heal(self) -> None:
+        """End all faults."""
+        self.world.note("**", "all faults end")
+        self.world.network.isolated, self.store.failing = [], 0.0
+        for machine in self.machines:
+            machine.disk.capacity_bytes = machine.capacity_bytes
+            self.start(machine)
+            if not (machine.is_up or machine.is_scheduled):
+                self.world.fail("progress", f"the daemon of {machine} does not start: {machine.failure}")
+
+    def remove(self, machine: Machine) -> None:
+        """Destroy a machine. This excuses no loss."""
+        machine.destroy()
+        self.machines.remove(machine)
+        self.history.forget(machine)
+
+    def back_up(self) -> None:
+        """Save the head's state outside the cluster."""
+        path = self.world.folder / f"backup-{len(self.backups)}"
+        if self.head.host.is_on and not self.head.command("backup", path, "--force").code:
+            self.backups.append(path)
+            self.world.count("backup" if self.history.weights else "backup before the first publish", path.name)
+
+    def restore(self) -> None:
+        """Make a new head at the address of the removed one, from any of the backups."""
+        self.head, backup = (
+            Machine(self.world, Role.HEAD, self.head.host.address),
+            self.world.random.choice(self.backups),
+        )
+        self.machines.insert(0, self.head)
+        self.require(self.head, "restore", backup)
+        self.world.count("restore", f"{self.head} from {backup.name}")
+        self.start(self.head)
+
+    def pull(self, machine: Machine, version: int | None = None) -> int:
+        """Read and check a version, by default the node's current one. Return its number, or 0 if that fails."""
+        shutil.rmtree(out := self.world.folder / "pulled", ignore_errors=True)
+        if (found := machine.ask(lambda client: client.pull(STREAM, out, version), 60)) is None:
+            return 0
+        if version is None:
+            self.history.commit(machine, found.version)
+        self.history.signed(version or found.version, found.manifest)
+        self.history.check_files(machine, found.version, found.label, weights.read(out))
+        self.world.count("pull by number" if version else "pull", f"{machine}, version {found.version}")
+        return found.version
+
+    def _configure(self, machine: Machine) -> None:
+        scenario, path = self.world.scenario, machine.home / "config.toml"
+        text = path.read_text()
+        if scenario.retain_versions:
+            text = text.replace("\n[storage]\n", f"\n[storage]\nretain_versions = {scenario.retain_versions}\n")
+        if machine.role is Role.HEAD:
+            if scenario.has_mirror:
+                text = text.replace("\n[mirror]\n", f'\n[mirror]\nurl = "{URL}"\n')
+            keys = {"anchor_every": scenario.anchor_every, "full_every": scenario.full_every}
+            text += f"[stream.{STREAM}]\n" + "".join(f"{key} = {value}\n" for key, value in keys.items() if value)
+        path.write_text(text)
+        machine.disk.sync()

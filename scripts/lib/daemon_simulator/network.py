@@ -1,0 +1,152 @@
+"""Carry TCP connections between simulated machines, with delays and partitions. No packet leaves the process.
+
+Each end of a connection is one half of a Unix socket pair. The network holds the other halves, and copies between them.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import errno
+import itertools
+import os
+import select
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final
+
+from .scheduler import Host, Scheduler
+
+Address = tuple[str, int]
+_RETRANSMIT_S: Final = 0.5
+_KEEPALIVE_S: Final = 30.0
+"""A connection is reset when its path has been cut for this long."""
+
+
+@dataclass(eq=False)
+class _End:
+    """The network's half of a socket, and what is on its way there. Empty bytes close the direction."""
+
+    host: Host
+    socket: _socket.socket
+    arriving: deque[bytes] = field(default_factory=deque)
+    has_ended: bool = False
+    other: _End = field(init=False)
+
+
+class Network:
+    """The machines in `isolated` reach only each other."""
+
+    def __init__(self, scheduler: Scheduler, delay_s: float) -> None:
+        self.hosts: dict[str, Host] = {}
+        self.isolated: list[Host] = []
+        self._scheduler = scheduler
+        self._delay_s = delay_s
+        self._names: dict[int, tuple[Address, Address]] = {}
+        self._listeners: dict[Address, tuple[_socket.socket, deque[_socket.socket]]] = {}
+        self._ports = itertools.count(32768)
+        self._ends: dict[int, _End] = {}
+        self._readable = select.epoll()
+        self._read()
+
+    def names(self, descriptor: int) -> tuple[Address, Address] | None:
+        """Return a TCP socket's own address and its peer's, or None for another kind of socket."""
+        return self._names.get(os.fstat(descriptor).st_ino)
+
+    def bind(self, descriptor: int, port: int) -> None:
+        """Make a socket a listener, which has one byte to read for each waiting connection."""
+        address = self._scheduler.process.host.address, port or next(self._ports)
+        if self._is_listening(address):
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+        self._listeners[address] = self._attach(descriptor, address, address), deque()
+
+    def accept(self, descriptor: int, address: Address) -> int:
+        """Return the descriptor of a listener's next connection. Raises BlockingIOError."""
+        os.read(descriptor, 1)
+        return self._listeners[address][1].popleft().detach()
+
+    def connect(self, descriptor: int, address: Address) -> None:
+        """Connect a socket. Over a cut path, it then hears nothing. Raises ConnectionRefusedError."""
+        source, target = self._scheduler.process.host, self.hosts[address[0]]
+        own = source.address, next(self._ports)
+        if not self._reaches(source, target):
+            self._scheduler.call_later(_KEEPALIVE_S, self._attach(descriptor, own, address).close)
+            return
+        if not self._is_listening(address):
+            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+        accepted = _socket.socket(_socket.AF_UNIX)
+        near = _End(source, self._attach(descriptor, own, address))
+        far = _End(target, self._attach(accepted.fileno(), address, own))
+        near.other, far.other = far, near
+        for end in (near, far):
+            self._ends[end.socket.fileno()] = end
+            self._readable.register(end.socket, select.EPOLLIN)
+        bell, waiting = self._listeners[address]
+        waiting.append(accepted)
+        bell.send(b"\0")
+
+    def reset(self, host: Host) -> None:
+        """Break all of a machine's connections."""
+        for end in [each for each in self._ends.values() if each.host is host]:
+            self._close(end)
+
+    def _reaches(self, one: Host, other: Host) -> bool:
+        return one.is_on and other.is_on and (one in self.isolated) == (other in self.isolated)
+
+    def _is_listening(self, address: Address) -> bool:
+        try:
+            self._listeners[address][0].send(b"")
+        except (KeyError, OSError):
+            self._listeners.pop(address, None)
+        return address in self._listeners
+
+    def _attach(self, descriptor: int, own: Address, peer: Address) -> _socket.socket:
+        ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_NONBLOCK)
+        os.dup2(theirs.fileno(), descriptor)
+        theirs.close()
+        self._names[os.fstat(descriptor).st_ino] = own, peer
+        return ours
+
+    def _read(self) -> None:
+        for descriptor, _ in self._readable.poll(0, 64):
+            end, data = self._ends[descriptor], b""
+            with contextlib.suppress(ConnectionError):
+                data = end.socket.recv(1 << 16)
+            if not data:
+                self._readable.unregister(descriptor)
+            if not end.other.arriving:
+                self._scheduler.call_later(self._delay_s * (0.5 + self._scheduler.random.random()), self._send, end)
+            end.other.arriving.append(data)
+        self._scheduler.watch(self._readable.fileno(), select.POLLIN, self._read)
+
+    def _send(self, source: _End, waited_s: float = 0.0) -> None:
+        target = source.other
+        if not self._reaches(source.host, target.host):
+            if not source.host.is_on:  # what it had yet to send is lost
+                target.arriving = deque([b""])
+            if waited_s < _KEEPALIVE_S:
+                self._scheduler.call_later(_RETRANSMIT_S, self._send, source, waited_s + _RETRANSMIT_S)
+            else:
+                self._close(source)
+            return
+        try:
+            while target.arriving:
+                if not (data := target.arriving[0]):
+                    target.socket.shutdown(_socket.SHUT_WR)
+                    target.has_ended = True
+                elif (sent := target.socket.send(data)) < len(data):
+                    target.arriving[0] = data[sent:]
+                    continue
+                target.arriving.popleft()
+        except BlockingIOError:
+            self._scheduler.call_later(max(self._delay_s, 0.01), self._send, source)
+        except OSError:  # its owner has closed it, but what that sent before still arrives
+            target.arriving.clear()
+            target.has_ended = True
+        if target.has_ended and source.has_ended:
+            self._close(source)
+
+    def _close(self, end: _End) -> None:
+        for each in (end, end.other):
+            self._ends.pop(each.socket.fileno(), None)
+            each.socket.close()

@@ -1,0 +1,207 @@
+"""Do what trainers, operators and schedulers do. To add an operation, write a function and list it at the end."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from . import experiments, programs
+from .fleet import Fleet
+from .machine import Machine, Role
+from .scenario import STREAM, Kind
+from .trainer import Trainer
+
+Operation = Callable[[Fleet, Trainer], None]
+_MAX_HOSTS: Final = 3
+_NOTICE_S: Final = 10.0
+"""Until its peers have noticed that a machine is gone, they rightly count on its copies."""
+
+
+def publish(fleet: Fleet, trainer: Trainer) -> None:
+    """Train and publish one step, or several in a row."""
+    world, scenario = fleet.world, fleet.world.scenario
+    for _ in range(world.random.choice((1, 3, 6) if scenario.window or scenario.has_documented_disk else (1, 1, 2))):
+        trainer.model.step(world.random.choice((0.01, 0.3, 0.6) if scenario.has_dense_steps else (0, 0.01, 0.01, 0.05)))
+        if scenario.has_layout_changes and world.chance(0.3):
+            trainer.model.reshape()
+        if not (trainer.prepare() and trainer.publish()):
+            return
+        world.scheduler.sleep(world.random.choice((0, 0, 0.6)))
+
+
+def publish_too_early(fleet: Fleet, trainer: Trainer) -> None:
+    """Publish a checkpoint that is still being written, as often as a script would try."""
+    trainer.model.step(0.01)
+    for _ in range(fleet.world.random.randint(1, 3)):
+        if not trainer.prepare() or trainer.publish(is_still_written=True):
+            return
+
+
+def roll_back(fleet: Fleet, _trainer: Trainer) -> None:
+    """Publish an earlier version again, preferably one that the head has pinned."""
+    history, head = fleet.history, fleet.head
+    if not history.acknowledged:
+        return
+    pinned = [version for machine, version in history.pins if machine is head]
+    to = fleet.world.random.choice(pinned or list(history.acknowledged)[-4:])
+    label = history.attempt(history.weights[old := history.acknowledged[to]])
+    if old in history.files:
+        history.files[label] = history.files[old]
+    if result := head.ask(lambda client: client.rollback(STREAM, to, label=label)):
+        fleet.world.count("rollback to a pin" if pinned else "rollback", f"version {result.version} is {to}")
+        history.acknowledge(result, label)
+    else:
+        fleet.world.count("rollback fails", head.failure)
+
+
+def pin(fleet: Fleet, _trainer: Trainer) -> None:
+    """Pin a recent version, or unpin it. The documented disk has no room for pins."""
+    world, history = fleet.world, fleet.history
+    machines = fleet.hosts + [fleet.head] * (0 if world.scenario.has_documented_disk else 3)
+    if not (machines and history.acknowledged):
+        return
+    machine, version = chosen = world.random.choice(machines), world.random.choice(list(history.acknowledged)[-3:])
+    if chosen in history.pins:
+        history.pins.remove(chosen)
+        machine.ask(lambda client: client.unpin(STREAM, version))
+        world.count("unpin", f"{machine}, version {version}")
+    elif machine.ask(lambda client: client.pin(STREAM, version), 30):
+        history.pins.append(chosen)
+        world.count("pin", f"{machine}, version {version}")
+    else:
+        world.count("pin fails", machine.failure)
+
+
+def pull(fleet: Fleet, _trainer: Trainer) -> None:
+    """Read a node's current version or an earlier one."""
+    choice = fleet.world.random.choice
+    fleet.pull(choice([fleet.head, *fleet.hosts]), choice([None, None, *list(fleet.history.acknowledged)[-4:]]))
+
+
+def join(fleet: Fleet, _trainer: Trainer) -> None:
+    """Add a host."""
+    if len(fleet.hosts) < _MAX_HOSTS:
+        fleet.join()
+
+
+def leave(fleet: Fleet, _trainer: Trainer) -> None:
+    """Run `leave` on a node other than the head."""
+    if machines := [each for each in fleet.machines if each is not fleet.head and not each.is_scheduled]:
+        _leave(fleet, fleet.world.random.choice(machines))
+
+
+def stop(fleet: Fleet, _trainer: Trainer) -> None:
+    """Send SIGTERM to a daemon."""
+    if daemon := fleet.world.random.choice(fleet.machines).process("daemon"):
+        fleet.world.count("SIGTERM", daemon.host.name)
+        programs.stop(fleet.world, daemon)
+
+
+def requeue(fleet: Fleet, trainer: Trainer) -> None:
+    """End the job. The next may publish the weights that it has loaded, as the manual advises."""
+    if fleet.world.scenario.kind is Kind.TOKEN:
+        trainer.end_job()
+        if fleet.world.chance(0.6) and trainer.prepare():
+            trainer.publish()
+
+
+def back_up(fleet: Fleet, _trainer: Trainer) -> None:
+    """Back up the head."""
+    fleet.back_up()
+
+
+def idle(fleet: Fleet, _trainer: Trainer) -> None:
+    """Give retention and other background work time to run."""
+    fleet.world.scheduler.sleep(fleet.world.random.choice((4, 12, 35)))
+
+
+def lose_one(fleet: Fleet, trainer: Trainer) -> None:
+    """Lose a host or a trainer node for good."""
+    if others := fleet.machines[1:]:
+        _lose(fleet, [fleet.world.random.choice(others)])
+        if fleet.world.chance(0.5):
+            experiments.check_promise(fleet, trainer)
+
+
+def lose_head(fleet: Fleet, trainer: Trainer) -> None:
+    """Lose the head when a host has heard of its last version, and restore it from any backup."""
+
+    def is_heard() -> bool:
+        heads = [status and status.head for status in (fleet.head.status(), fleet.hosts[0].status())]
+        return heads[0] is not None and heads[0] == heads[1]
+
+    fleet.heal()
+    if fleet.hosts and fleet.backups and fleet.world.until(is_heard, 5):
+        _lose(fleet, [fleet.head])
+        fleet.restore()
+        if fleet.world.chance(0.5):
+            experiments.check_promise(fleet, trainer)
+
+
+def shrink(fleet: Fleet, trainer: Trainer) -> None:
+    """Shrink the fleet to its head, as far as `leave` and `train` allow, or by force."""
+    world = fleet.world
+    match world.random.randrange(4):
+        case 0:
+            _lose(fleet, fleet.machines[1:])
+        case 1:
+            _lose(fleet, fleet.hosts)
+            trainer.end_job()
+        case _:
+            trainer.end_job()
+            for machine in world.random.sample(fleet.machines[1:], len(fleet.machines) - 1):
+                if not machine.is_scheduled:
+                    _leave(fleet, machine)
+    if fleet.machines == [fleet.head]:
+        world.count("only the head is left")
+
+
+def _leave(fleet: Fleet, machine: Machine) -> None:
+    world = fleet.world
+    if engine := machine.process("engine"):
+        world.scheduler.end(engine)
+    machine.host.is_on = True
+    process = machine.command("leave", "--yes")
+    if process.code and (machine.home / "keys" / "node.key").exists():
+        world.count("leave is refused", machine)
+        return
+    world.count("leave", machine)
+    fleet.history.owe(fleet.history.owed, f"{machine} was allowed to leave")
+    fleet.remove(machine)
+
+
+def _lose(fleet: Fleet, lost: list[Machine]) -> None:
+    """Destroy machines. What the others have committed is still owed, and so is what the head says would survive."""
+    if not lost:
+        return
+    world, history = fleet.world, fleet.history
+    durability = getattr(fleet.head.status(), "durability", None)
+    for machine in lost:
+        world.count(f"{machine.role} is lost", machine)
+        fleet.remove(machine)
+    history.owed = 0
+    for machine, version in history.committed.items():
+        if machine.role is Role.HOST or world.scenario.kind is Kind.SINGLE:
+            history.owe(version, f"{machine} has committed it")
+    if durability is not None:
+        world.note("**", f"the head had reported {durability}")
+        if len(lost) == 1:
+            history.owe(durability.after_one_loss or 0, "the head said that it survives the loss of any one machine")
+        if fleet.head not in lost:
+            history.owe(durability.after_hosts_lost or 0, "the head said that it survives the loss of all hosts")
+    world.scheduler.sleep(_NOTICE_S)
+
+
+INTERRUPTIBLE: Final[dict[Operation, int]] = {
+    publish_too_early: 3,
+    roll_back: 2,
+    pin: 3,
+    pull: 2,
+    join: 1,
+    stop: 1,
+    requeue: 3,
+    back_up: 1,
+    idle: 1,
+}
+"""The operations inside which a fault may strike, as in `publish`, with their relative frequencies."""
+OPERATIONS: Final[dict[Operation, int]] = INTERRUPTIBLE | {leave: 1, lose_one: 1, lose_head: 1, shrink: 1}

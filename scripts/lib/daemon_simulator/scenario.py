@@ -1,0 +1,79 @@
+"""Draw what stays the same during one seed's run.
+
+Each seed gets only some of the features and operations. With all of them, the plentiful copies would hide a lost one.
+See Groce et al., "Swarm Testing" (ISSTA 2012).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from random import Random
+from typing import Final
+
+STREAM: Final = "policy"
+
+
+class Kind(StrEnum):
+    """Where the trainer runs."""
+
+    SINGLE = "one process on the head"
+    SHARDED = "sharded with a rank on the head"
+    TOKEN = "trainer nodes with a publish token"  # noqa: S105
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The defaults are the product's own settings, on a quiet network."""
+
+    kind: Kind = Kind.SINGLE
+    hosts: int = 1
+    """How many join before the first publish."""
+    model_bytes: int = 96 << 10
+    has_mirror: bool = False
+    has_ram: bool = True
+    """Whether /dev/shm has room for a baseline."""
+    has_documented_disk: bool = False
+    """Whether the head has only the 2.35 models of disk that the manual asks for."""
+    has_sparse_numbers: bool = False
+    has_dense_steps: bool = False
+    has_layout_changes: bool = False
+    has_small_chunks: bool = False
+    has_engines: bool = False
+    has_two_sites: bool = False
+    window: int = 0
+    """If set, it replaces the 1,024 versions whose records are kept, and the other windows shrink with it."""
+    retain_versions: int = 0
+    anchor_every: int = 0
+    full_every: int = 0
+    cores: int = 1
+    delay_s: float = 0.001
+    work_s: float = 0.001
+
+    @classmethod
+    def of(cls, seed: int) -> Scenario:
+        """Return a seed's scenario."""
+        random = Random(f"scenario {seed}")  # noqa: S311
+        kind = random.choice((Kind.SINGLE, Kind.SINGLE, Kind.SHARDED, Kind.TOKEN, Kind.TOKEN))
+        is_tight = kind is Kind.SINGLE and random.random() < 0.25
+        return cls(
+            kind=kind,
+            hosts=random.choice((0, 1, 1, 1, 2) if kind is Kind.TOKEN else (0, 0, 1, 1, 2)),
+            model_bytes=1 << 20 if is_tight else 96 << 10,
+            has_mirror=random.random() < 0.35,
+            has_ram=random.random() < (0.3 if is_tight else 0.6),
+            has_documented_disk=is_tight,
+            has_sparse_numbers=random.random() < 0.2,
+            has_dense_steps=is_tight or random.random() < 0.3,
+            has_layout_changes=random.random() < 0.2,
+            has_small_chunks=not is_tight and random.random() < 0.5,
+            has_engines=random.random() < 0.5,
+            has_two_sites=random.random() < 0.4,
+            window=random.choice((0, 0, 0, 12)),
+            retain_versions=random.choice((0, 0, 0, 1, 2)),
+            anchor_every=random.choice((0, 0, 0, 2)),
+            full_every=random.choice((0, 0, 0, 0, 3)),
+            cores=random.choice((1, 2)),
+            delay_s=random.choice((0.0002, 0.002, 0.03)),
+            work_s=random.choice((0.0002, 0.002, 0.01)),
+        )

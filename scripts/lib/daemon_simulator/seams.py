@@ -1,0 +1,251 @@
+"""Connect the product to the simulated system, and scale its thresholds to a tiny model and a short run."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import datetime as dt
+import importlib
+import itertools
+import logging
+import os
+import select
+import sys
+import threading
+import time
+import typing
+from collections import defaultdict
+from collections.abc import Callable, Iterator, MutableMapping
+from concurrent.futures import Future
+from functools import cache, partial, reduce
+from pathlib import Path
+from types import FunctionType, SimpleNamespace
+from typing import Any, Final, NoReturn
+
+import msgspec
+import numba
+import numpy as np
+import structlog
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+import patchswarm
+from patchswarm.daemon.config import schema
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.runtime.compiler import all_variants
+from patchswarm.protocol.ids import digest
+
+from . import programs, system, tls
+from .bucket import Store
+from .ranks import RANK
+from .scenario import Scenario
+from .world import World
+
+MARGIN_BYTES: Final = 16 << 10
+"""Replaces the 16 MiB that a daemon leaves free."""
+_PACKAGES: Final = "admin api client mirror net node pki publish replica service sharded trainer.sharded"
+_IDLE_POLLS_S: Final = {
+    "daemon.api.server.SOCKET_CHECK_S": 3600.0,
+    "daemon.net.connection_pool.LOOK_S": 10.0,
+    "daemon.pki.renewal.TURN_S": 30.0,
+    "daemon.replica.upkeep.maintenance.LEASE_CHECK_S": 5.0,
+    "daemon.runtime.home_holder._TOUCH_S": 600.0,
+    "daemon.runtime.home_holder._DEAD_S": 0.0,
+    "daemon.serve.daemon._POLL_S": 4.0,
+    "daemon.serve.train._POLL_S": 0.5,
+    "daemon.service.routing._POLL_S": 30.0,
+    "daemon.service.tensors.remote_trainers._RIGHTS_S": 30.0,
+    "daemon.service.stream_lifecycle.CHECK_S": 5.0,
+}
+"""These polls would take most of the CPU time, and decide nothing about copies."""
+
+
+@cache
+def load() -> None:
+    """Import the product and load its kernels, once for all the seeds that are forked from this process."""
+    root = Path(patchswarm.__file__).parent
+    for package in _PACKAGES.split():
+        for path in sorted(root.joinpath("daemon", *package.split(".")).rglob("[a-z]*.py")):
+            importlib.import_module(".".join(("patchswarm", *path.relative_to(root).with_suffix("").parts)))
+    for name in ("serve.train", "trainer.publisher", "config.sizing", "compat.backends"):
+        importlib.import_module(f"patchswarm.daemon.{name}")
+    for variant in all_variants():
+        variant.load()
+    numba.njit(lambda values: values)(np.empty(0))  # this imports what a kernel's first call would
+    # Evaluating the configuration's annotations would be most of a daemon's start.
+    _replace(typing, "get_type_hints", cache(typing.get_type_hints))
+    _replace(msgspec.structs, "fields", _by_class(msgspec.structs.fields))
+    schema.Config.parse(schema.render({}), Home.at(root))
+
+
+def _by_class(describe: Callable[[Any], object]) -> Callable[[Any], object]:
+    cached = cache(describe)
+    return lambda given: cached(given if isinstance(given, type) else type(given))
+
+
+def install(world: World, store: Store) -> None:
+    """Replace everything, for the rest of this process's life."""
+    scenario = world.scenario
+    world.disks.__enter__()
+    simulated = system.replacements(world.scheduler, world.network, scenario.work_s, scenario.cores)
+    for owner, name, value in (*simulated, *tls.replacements()):
+        _replace(owner, name, value)
+    for path, value in (_surroundings(world, store) | _thresholds(scenario) | _IDLE_POLLS_S).items():
+        owner, _, name = path.rpartition(".")
+        _replace(reduce(getattr, owner.split("."), patchswarm), name, value)
+    _fix_certificates()
+    _number_objects()
+    _capture_logs(world)
+
+
+def _surroundings(world: World, store: Store) -> dict[str, object]:
+    def nothing(*_: object, **__: object) -> None:
+        pass
+
+    def boot_id(*_: object) -> bytes:
+        return digest(f"{scheduler.process.host.name} {scheduler.process.host.boots}".encode())[:16]
+
+    def stop_daemon(_socket: Path) -> None:
+        programs.stop(world, programs.find(world, scheduler.process.host, "daemon"))
+
+    scheduler, receive = world.scheduler, ctypes.cast(_receive, ctypes.c_void_p).value
+    loader = SimpleNamespace(open=nothing, start=nothing, stop=nothing, close=nothing, warnings=list)
+    return {
+        "daemon.admin.decommission._stop_daemon": stop_daemon,
+        "daemon.client.job._THIS_PROCESS": "process=trainer",
+        "daemon.config.sizing.is_on_volume": lambda _: False,
+        "daemon.mirror.bucket.Bucket": lambda _: store,
+        "daemon.node.node.KernelLoader": lambda *_, **__: loader,
+        "daemon.node.node.all_variants": list,
+        "daemon.node.node.Budget": SimpleNamespace(of_this_process=nothing),
+        "daemon.runtime.allocator.keep_loaded": nothing,
+        "daemon.runtime.home_holder._boot": lambda: boot_id().hex(),
+        "daemon.runtime.peer_credentials.describe_process": lambda _: "a process",
+        "daemon.serve.train.Processes": partial(programs.Supervised, world),
+        "daemon.serve.train.subprocess": SimpleNamespace(Popen=partial(programs.Script, world)),
+        "daemon.service.tensors.memory_source._RECV": receive,
+        "daemon.telemetry.logs.configure": nothing,
+        "daemon.trainer.collective.distributed": RANK.get,
+        "daemon.trainer.link.Link": lambda _: RANK.get(),
+        "daemon.trainer.sharded.exchange._copied_on_host": lambda *_: False,  # as for any array, but without torch
+        "storage.cgroup.free_memory_bytes": lambda: 32 << 30,
+        "storage.files.Files.boot_id": boot_id,
+        "storage.files.Files.memory_bytes": lambda _: 64 << 30,
+        "storage.shares.in_place._RECV": receive,
+    }
+
+
+def _thresholds(scenario: Scenario) -> dict[str, object]:
+    values: dict[str, object] = {
+        "storage.ram_folder.MIN_BYTES": 0,
+        "storage.space.Space.__init__.__defaults__": (None, MARGIN_BYTES),
+    }
+    if scenario.has_small_chunks:
+        values["daemon.publish.chunk_sizing.MIN_CHUNK_BYTES"] = values["storage.shares.encoder._MIN_CHUNK_BYTES"] = 2048
+    if window := scenario.window:
+        values |= {
+            "protocol.gossip.state.WINDOW": window,
+            "protocol.chain.snapshot_policy._FAR": window * 3 // 4,
+            "daemon.replica.on_demand.AUTO_STEPS": window // 3,
+            "daemon.replica.on_demand.MIN_PENDING_BYTES": 0,
+            "daemon.replica.catch_up.MAX_PENDING_STEPS": window // 2,
+        }
+    if window or scenario.retain_versions:
+        values |= {
+            "daemon.replica.upkeep.maintenance.RETENTION_S": 3.0,
+            "daemon.replica.upkeep.retention.SWEEP_S": 10.0,
+            "daemon.mirror.writer.GRACE_S": 5.0,
+        }
+    return values
+
+
+@ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64)
+def _receive(descriptor: int, address: int, size: int, _flags: int) -> int:
+    """recv(2) for the kernels, which would otherwise block the one thread that is awake."""
+    system.Poll().register(descriptor, select.POLLIN).poll()
+    try:
+        data = os.read(descriptor, size)
+    except OSError:
+        return -1
+    ctypes.memmove(address, data, len(data))
+    return len(data)
+
+
+def _fix_certificates() -> None:
+    class Clock(dt.datetime):
+        @classmethod
+        def now(cls, tz: dt.tzinfo | None = None) -> Any:
+            return dt.datetime.fromtimestamp(time.time(), tz)
+
+    _replace(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(os.urandom(32)))
+    for rebind in _references()[id(dt)]:
+        rebind(SimpleNamespace(**vars(dt) | {"datetime": Clock}))
+
+
+def _number_objects() -> None:
+    """Hash objects by a counter instead of their addresses, which would decide the order of sets."""
+    numbers = itertools.count(1)
+
+    def number(self: Any) -> int:
+        found: int = self.__dict__.get("_number_") or self.__dict__.setdefault("_number_", next(numbers))
+        return found
+
+    for kind in (*_classes(), threading.Thread, threading.Event, Future, asyncio.Event, asyncio.Queue):
+        if kind.__hash__ is object.__hash__ and kind.__dictoffset__ and not issubclass(kind, type):
+            kind.__hash__ = number
+
+
+def _capture_logs(world: World) -> None:
+    def note(_logger: object, level: str, fields: MutableMapping[str, Any]) -> NoReturn:
+        who, event, error = world.scheduler.process.host.name, fields.pop("event"), fields.pop("exc_info", None)
+        shown = (f"{key}={value.hex()[:8] if isinstance(value, bytes) else value}" for key, value in fields.items())
+        world.note(who, " ".join([*([] if level == "info" else [f"{level}:"]), event, *shown]))
+        world.outcome.counts[f"log: {event}"] += 1
+        error = sys.exception() if error is True else error
+        if isinstance(error, BaseException) and not isinstance(error, OSError):
+            world.crash("crash", f"{who} logged '{event}'", error)
+        raise structlog.DropEvent
+
+    wrapper = structlog.make_filtering_bound_logger(logging.INFO)
+    structlog.configure([note], wrapper, cache_logger_on_first_use=True)
+    logging.disable()
+
+
+def _replace(owner: object, name: str, value: object) -> None:
+    """Set an attribute, which must exist, also where the product has imported it or made it a default."""
+    old = getattr(owner, name)
+    setattr(owner, name, value)
+    if callable(old) or name == "WINDOW":
+        for rebind in _references().get(id(old), ()):
+            rebind(value)
+
+
+def _namespaces() -> Iterator[dict[str, Any]]:
+    return (vars(module) for name, module in list(sys.modules.items()) if name.startswith("patchswarm."))
+
+
+@cache
+def _classes() -> list[Any]:
+    found = (each for names in _namespaces() for each in names.values() if isinstance(each, type))
+    return [each for each in dict.fromkeys(found) if each.__module__.startswith("patchswarm.")]
+
+
+@cache
+def _references() -> dict[int, list[Callable[[object], None]]]:
+    """Return, by an object's identity, the functions that replace it in the product's globals and defaults."""
+
+    def set_default(function: Any, at: int, value: object) -> None:
+        function.__defaults__ = (*function.__defaults__[:at], value, *function.__defaults__[at + 1 :])
+
+    found: dict[int, list[Callable[[object], None]]] = defaultdict(list)
+    scopes = [*_namespaces(), *map(vars, _classes())]
+    functions = dict.fromkeys(each for names in scopes for each in names.values() if isinstance(each, FunctionType))
+    for names in (*_namespaces(), *(each.__kwdefaults__ or {} for each in functions)):
+        for name, value in names.items():
+            if not isinstance(value, int) or name == "WINDOW":
+                found[id(value)].append(partial(names.__setitem__, name))
+    for function in functions:
+        for at, value in enumerate(function.__defaults__ or ()):
+            found[id(value)].append(partial(set_default, function, at))
+        for cell in function.__closure__ or ():  # the default factories of a dataclass
+            found[id(cell.cell_contents)].append(partial(setattr, cell, "cell_contents"))
+    return found
