@@ -128,7 +128,7 @@ def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
         return asyncio.run(copy_query.ask(own, policy, read_gossip(own, home), head.address, ["s", "other"]))
 
     Cluster.until(lambda: ask() == {"s": (1, 1), "other": None})
-    head.command("revoke", own.node_id.hex(), "--yes")
+    head.command("revoke", own.node_id.hex())
     assert ask() == {}
 
 
