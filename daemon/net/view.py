@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
+from ...protocol.chain.durability import Holding, Recipe, find_recipe
 from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
@@ -34,6 +35,7 @@ class View:
         self.joins: dict[str, tuple[int, int, int]] = {}
         """The progress of each stream that is being fetched by blocks, as `fetching` returns it."""
         self._first_seen_s: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
+        self._recipes: dict[str, tuple[set[bytes], Recipe | None]] = {}  # by stream: the starts, and the answer
 
     def manifest(self, name: bytes) -> Manifest | None:
         """Return the manifest with this digest, if it is known."""
@@ -41,7 +43,8 @@ class View:
 
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
-        found = [each for each in self.with_metadata(stream) if each.target == manifest]
+        known, patches = self._swarm.gossip.patches_to(stream, manifest), self._swarm.downloader.inventory.patches
+        found = [each for each in known if each.attempt in patches and not patches[each.attempt].missing_meta()]
         return min(found, key=lambda each: each.kind, default=None)
 
     def with_metadata(self, stream: str) -> list[Transition]:
@@ -56,19 +59,46 @@ class View:
     def entry_patches(self, stream: str) -> list[Transition]:
         """Return the patches of a stream, without the cumulative ones that this node has deleted for their steps."""
         known, patches = self._swarm.gossip.routes(stream), self._swarm.downloader.inventory.patches
-        bases = {each.target for each in known if each.kind is Route.BASE}
-        skips = (patches.get(each.attempt) for each in known if each.kind is Route.SKIP and each.source not in bases)
+        others = self._not_steps(stream)
+        bases = {each.target for each in others if each.kind is Route.BASE}
+        skips = (patches.get(each.attempt) for each in others if each.kind is Route.SKIP and each.source not in bases)
         deleted = {each.attempt for each in skips if each is not None and each.missing_meta()}
         return [each for each in known if each.attempt not in deleted]
 
     def complete(self, stream: str) -> list[Transition]:
         """Return the patches of a stream whose data and metadata chunks are all stored."""
-        patches = self._swarm.downloader.inventory.patches
-        return [
-            each
-            for each in self._swarm.gossip.routes(stream)
-            if each.attempt in patches and patches[each.attempt].complete()
-        ]
+        return self.complete_among(self._swarm.gossip.routes(stream))
+
+    def complete_among(self, patches: Iterable[Transition]) -> list[Transition]:
+        """Return those of some patches that are complete."""
+        states = self._swarm.downloader.inventory.patches
+        return [each for each in patches if (state := states.get(each.attempt)) and state.complete()]
+
+    def _not_steps(self, stream: str) -> list[Transition]:
+        step = Route.STEP
+        return [each for each in self._swarm.gossip.routes(stream) if each.kind is not step or not each.source]
+
+    def stored_recipe(self, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
+        """Return how the complete patches give a version, from nothing or from one of the `copies`.
+
+        The head asks at every step, so the last answer is extended while it holds and no other start has appeared.
+        """
+
+        def search(patches: list[Transition], held: Collection[bytes]) -> Recipe | None:
+            return find_recipe([target], patches, {b"": Holding(held, {each.attempt for each in patches})})
+
+        others = self.complete_among(self._not_steps(stream))
+        if not copies and all(each.source for each in others):
+            return None
+        starts, found = {*copies, *(each.attempt for each in others)}, None
+        before, last = self._recipes.get(stream, (starts, None))
+        is_open = before == starts and target not in copies and all(each.target != target for each in others)
+        if last and is_open and len(self.complete_among(last.chain)) == len(last.chain):
+            rest = search(self.complete_among(self._swarm.gossip.patches_to(stream, target)), [last.target])
+            found = replace(last, target=target, chain=last.chain + rest.chain) if rest and rest.start else None
+        found = found or search(self.complete(stream), copies)
+        self._recipes[stream] = starts, found
+        return found
 
     def unloaded(self) -> list[Transition]:
         """Return the patches, of followed streams or made here, whose chunks the swarm cannot all name."""

@@ -93,8 +93,7 @@ class PendingChain:
     def can_apply(self, chain: Sequence[Transition]) -> bool:
         """Return whether all chunks of some patches are stored, and none of the patches was found to be bad."""
         view, stream = self._driver.view, self._slots.stream
-        stored = {each.attempt for each in view.complete(stream)}
-        return view.is_usable(stream, chain) and all(step.attempt in stored for step in chain)
+        return view.is_usable(stream, chain) and len(view.complete_among(chain)) == len(chain)
 
     def _version(self, step: Transition) -> PendingVersion | None:
         manifest = self._driver.view.manifest(step.target)

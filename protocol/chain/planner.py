@@ -67,6 +67,7 @@ class FollowedStream:
     window: list[PatchState] = field(default_factory=list)  # what is being fetched of a long chain
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
     passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
+    stored: int = 0  # how many patches at the start of the chain were complete at the last plan
 
 
 class ChainPlanner:
@@ -88,6 +89,8 @@ class ChainPlanner:
         self.room: Callable[[str, int, int], bool] = lambda _stream, _size, _version: True
         """Reserves space: takes (stream, bytes to download, size of the version) and returns whether they fit. It is
         called before the first request and after each plan, and with (stream, 0, 0) to release the space."""
+        self.unfinished = patches
+        """A part of `patches` that includes all without a record."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
@@ -204,6 +207,7 @@ class ChainPlanner:
             return
         following.route, following.window = self._route(following, target), []
         route, prefers_copy = following.route, self.prefers_copy.get(stream)
+        following.stored = self._count_stored(route or (), 0)
         following.is_withheld = bool(route and not route[0].source and prefers_copy and prefers_copy(route))
         self._aim_before_gap(following)
         announced = following.announced or ()
@@ -241,7 +245,7 @@ class ChainPlanner:
     def _aim_before_gap(self, following: FollowedStream) -> None:
         """Build the stored part of the chain if nobody offers its next patch, as when the head node died mid-upload."""
         route = following.route or ()
-        stored = sum(1 for _ in itertools.takewhile(lambda patch: self._is_here(patch.attempt), route))
+        stored = following.stored
         if (
             0 < stored < len(route)
             and self._bytes_left(route[stored]) >= _UNOBTAINABLE
@@ -250,12 +254,15 @@ class ChainPlanner:
             following.aim = route[stored - 1].target
 
     def _chain_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
-        known, bad = list(self._gossip.routes(following.stream)), frozenset(following.bad)
+        known, bad = self._gossip.routes(following.stream), frozenset(following.bad)
         held = following.held
         if following.partial:
             held, known = frozenset((following.partial,)), [each for each in known if each.source]
         cheapest = plan_route(held, target, known, self._cost, bad)
         if not cheapest or following.is_cramped:
+            return cheapest
+        step = Route.STEP
+        if held == {cheapest[0].source} and all(each.kind is step for each in cheapest):
             return cheapest
         own, limit = self.own_record(), _STEPS_WORTH * self._bytes_left_of(cheapest) + 1
         serves = [(h.epoch, h.version) for h in own.all_heads if h.stream == following.stream] if own else []
@@ -311,13 +318,19 @@ class ChainPlanner:
             return
         if following.window:
             return  # the next plan looks
-        ready = tuple(itertools.takewhile(lambda patch: self._is_here(patch.attempt), following.route))
+        ready = following.route[: self._count_stored(following.route, following.stored)]
         if ready != following.route and following.aim not in {patch.target for patch in ready}:
             return
         attempts = _attempts(ready)
         if attempts != following.announced:
             following.announced = attempts
             self._emit(RouteReady(stream, ready))
+
+    def _count_stored(self, route: tuple[Transition, ...], count: int) -> int:
+        """Return how many patches at the start of a chain are complete, given that `count` are."""
+        while count < len(route) and self._is_here(route[count].attempt):
+            count += 1
+        return count
 
     def _is_here(self, attempt: bytes) -> bool:
         state = self._patches.get(attempt)
@@ -378,7 +391,7 @@ class ChainPlanner:
             if following.route is not None and all(each.kind is Route.STEP for each in following.route):
                 following.detour_tick = math.inf
         self._unread.clear()
-        planned = {patch.attempt for each in self.following.values() for patch in each.route or ()}
+        planned = {patch.attempt for each in self.following.values() for patch in (each.route or ())[each.stored :]}
         self._unoffered = {
             attempt: self._unoffered.get(attempt, 0) + 1
             for attempt in planned.union(self._unoffered)
@@ -416,15 +429,15 @@ class ChainPlanner:
 
     def _wanted_of(self, following: FollowedStream) -> list[PatchState]:
         route = () if following.is_withheld else following.route or ()
-        states = [self._patches[patch.attempt] for patch in route if patch.attempt in self._patches]
-        wanted = [state for state in states if not state.complete()]
+        states = (self._patches.get(patch.attempt) for patch in route[following.stored :])
+        wanted = [state for state in states if state is not None and not state.complete()]
         if following.restore:
             following.restore = {each for each in following.restore if not self._is_whole(each)}
             wanted += [
                 self._patches[attempt] for attempt in sorted(following.restore - {patch.attempt for patch in route})
             ]
         unfinished = [
-            state for state in self._patches.values() if state.transition is None and state.stream == following.stream
+            each for each in self.unfinished.values() if each.transition is None and each.stream == following.stream
         ]
         if unfinished and following.stream not in self.seeding:
             targets = following.held.union((patch.target for patch in route), (following.partial,))
@@ -440,6 +453,7 @@ class ChainPlanner:
         attempts = tuple([state.attempt for state in wanted])
         if attempts != following.asked_room and (attempts or following.asked_room is not None):
             following.asked_room = attempts
+            wanted = [state for state in wanted if not self._is_encoded_here(state)]
             size = sum(self._bytes_to_come(state) for state in wanted)
             needs_no_slot = following.partial or following.stream in self.seeding
             version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
@@ -449,12 +463,17 @@ class ChainPlanner:
                 self.plan_soon(following.stream, 0.0)
         return following.has_room
 
+    def _is_encoded_here(self, state: PatchState) -> bool:
+        own, opening = self.own_record(), None if state.transition else state.opening
+        return bool(own and opening and all(part.node == digest(own.node_key) for part in opening.parts))
+
     def _bytes_to_come(self, state: PatchState) -> int:
         """Return the bytes still to fetch. An unfinished patch is assumed to be as large as the previous one."""
         missing = state.missing_bytes()
         if state.opening is None or state.transition is not None:
             return missing
-        steps = [each for each in self._gossip.routes(state.stream) if each.kind is Route.STEP]
+        steps = [each for each in self._gossip.patches_to(state.stream, state.source) if each.kind is Route.STEP]
+        steps = steps or [each for each in self._gossip.routes(state.stream) if each.kind is Route.STEP]
         newest = max(steps, key=lambda each: (each.epoch, each.version), default=None)
         if not state.source:
             expected = state.opening.size
@@ -538,7 +557,7 @@ class ChainPlanner:
     def chain_bytes_left(self, stream: str) -> int | None:
         """Return the bytes still to fetch of the planned chain, or None if no chain is fully on offer."""
         following = self.following.get(stream)
-        left = self._bytes_left_of(following.route if following is not None else None)
+        left = self._bytes_left_of(following.route and following.route[following.stored :] if following else None)
         return None if left >= _UNOBTAINABLE else left
 
     def _bytes_left_of(self, route: tuple[Transition, ...] | None) -> int:

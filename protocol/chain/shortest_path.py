@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from typing import Final
@@ -31,10 +32,25 @@ def plan_route(
     """
     if target in held:
         return ()
+    base, leading_to = Route.BASE, defaultdict[bytes, list[Transition]](list)
+    for patch in transitions:
+        if patch.kind is not base and patch.attempt not in bad:
+            leading_to[patch.target].append(patch)
+    end: list[Transition] = []  # where there is no choice, as along most steps, no cost is needed
+    while target and target not in held and len(leading_to[target]) == 1:
+        end += leading_to.pop(target)
+        target = end[-1].source
+    others = itertools.chain.from_iterable(leading_to.values())
+    start = _search(held, target, others, missing_bytes) if target and target not in held else ()
+    return None if start is None else (*start, *reversed(end))
+
+
+def _search(
+    held: AbstractSet[bytes], target: bytes, patches: Iterable[Transition], missing_bytes: Callable[[Transition], int]
+) -> tuple[Transition, ...] | None:
     edges: dict[bytes, list[Transition]] = {}
-    for transition in transitions:
-        if transition.kind is not Route.BASE and transition.attempt not in bad:
-            edges.setdefault(transition.source, []).append(transition)
+    for patch in patches:
+        edges.setdefault(patch.source, []).append(patch)
     came_by: dict[bytes, Transition | None] = {}  # manifest -> last patch of the cheapest chain to it
     queued = itertools.count()
     queue: list[tuple[tuple[int, int, int], bytes, bytes, int, Transition | None]] = [

@@ -32,7 +32,7 @@ class _Ages:
     """Counts the versions that follow an earlier one, up to the `latest`. Their numbers may have gaps."""
 
     def __init__(self, known: Sequence[Transition], latest: Order, *, by_number: bool) -> None:
-        self._versions = sorted({latest, *(each.order for each in known)})
+        self._versions = sorted(dict.fromkeys([*((each.epoch, each.version) for each in known), latest]))
         self._latest = latest
         self._by_number = by_number
         self._first_epoch = sorted({epoch for epoch, _ in self._versions})[-2:][0]
@@ -54,8 +54,9 @@ class _Ages:
 def registered_bases(transitions: Iterable[Transition]) -> dict[bytes, Transition]:
     """Return the newest record of each registered base, by the base's manifest."""
     found: dict[bytes, Transition] = {}
+    base = Route.BASE
     for each in transitions:
-        if each.kind is Route.BASE and (each.target not in found or found[each.target].order < each.order):
+        if each.kind is base and (each.target not in found or found[each.target].order < each.order):
             found[each.target] = each
     return found
 
@@ -154,7 +155,8 @@ def _full_due(head: bytes, ages: _Ages, known: list[Transition], full_every: int
     chain = plan_route(frozenset(), head, known, size_of)
     if chain is None:
         return True
-    return sum(size_of(patch) for patch in chain) > 2 * size_of(chain[0]) or ages.is_expiring(chain, known)
+    chain_bytes = sum(part.size for patch in chain for part in patch.parts)
+    return chain_bytes > 2 * size_of(chain[0]) or ages.is_expiring(chain, known)
 
 
 def size_of(transition: Transition) -> int:

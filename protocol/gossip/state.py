@@ -189,6 +189,10 @@ class Gossip(NodeTable):
         """Return every patch record of `stream` whose body is here."""
         return list(self._routes.get(stream, {}).values())
 
+    def patches_to(self, stream: str, manifest: bytes) -> list[Transition]:
+        """Return the patch records that lead to one version."""
+        return [each for each in self._routes.get(stream, {}).values() if each.target == manifest]
+
     def publisher(self, stream: str, epoch: int) -> bytes | None:
         """The raw key under which everything of `stream` in this epoch is signed, if its record is here."""
         return self._publishers.get((stream, epoch))

@@ -76,6 +76,7 @@ class Downloader:
         fanout = HaveFanout(gossip, self.plans, node)
         self.inventory = ChunkInventory(gossip, peers, emit, has, fanout, self._local_site)
         self.planner = ChainPlanner(gossip, peers, self.inventory.patches, emit, self._local_site)
+        self.planner.unfinished = self.inventory.unfinished
         self.planner.own_record = lambda: gossip.nodes.get(node)
         self.mirror_fallback = MirrorFallback(self.planner, self.inventory.patches, peers, rng)
         self.duplicate_bytes = 0
@@ -214,6 +215,8 @@ class Downloader:
         patch = self.inventory.patches.get(attempt)
         if patch is not None:
             self.inventory.sync_with_store(patch)
+            if following := self.planner.following.get(patch.stream):
+                following.stored = 0
         self.plans.forget(attempt)
 
     # -- peers ----------------------------------------------------------------------------------------------

@@ -53,6 +53,8 @@ class ChunkInventory:
         self._site = site
         self.index_relay = IndexRelay(peers, emit, site)
         self.patches: dict[bytes, PatchState] = {}
+        self.unfinished: dict[bytes, PatchState] = {}
+        """The patches that have no record yet."""
         self._chunk_map = ChunkMap()
         self._unsent: dict[bytes, ChunkSet] = {}  # chunks for the next immediate HAVEs, by publish ID
         self._have_due_s = math.inf
@@ -69,8 +71,10 @@ class ChunkInventory:
         patch = self.patches.get(of.attempt)
         if patch is None:
             patch = PatchState(of.stream, of.attempt, (of.epoch, of.version), of.source)
-            self.patches[of.attempt] = patch
+            self.patches[of.attempt] = self.unfinished[of.attempt] = patch
         patch.describe(of)
+        if patch.transition is not None:
+            self.unfinished.pop(of.attempt, None)
         self._index_new_chunks(patch, now_s)
         for signed, sender in self._early.take(patch.attempt):
             with contextlib.suppress(
@@ -214,6 +218,7 @@ class ChunkInventory:
         patch = self.patches.pop(attempt, None)
         if patch is None:
             return None
+        self.unfinished.pop(attempt, None)
         self.index_relay.forget_patch(patch)
         self._unsent.pop(attempt, None)
         self._unsent_later.pop(attempt, None)
@@ -234,14 +239,9 @@ class ChunkInventory:
 
         A patch whose manifest is announced is kept, since its record is on the way.
         """
-        for patch in list(self.patches.values()):
-            unfinished = patch.stream == stream and patch.transition is None
-            older = patch.attempt != attempt and patch.version <= version
-            if (
-                unfinished
-                and older
-                and not (keep(patch) or self._gossip.finished(stream, patch.version, patch.attempt))
-            ):
+        for patch in list(self.unfinished.values()):
+            older = patch.stream == stream and patch.attempt != attempt and patch.version <= version
+            if older and not (keep(patch) or self._gossip.finished(stream, patch.version, patch.attempt)):
                 self.drop(patch.attempt)
 
     def drop(self, attempt: bytes) -> None:

@@ -230,7 +230,7 @@ class PatchState:
 
     def missing_meta(self) -> int:
         """Return the bitmap of metadata chunks that are not stored."""
-        return self.named_meta & ~self.have.meta
+        return ((1 << len(self.meta)) - 1) & ~self.have.meta
 
     def lacks_layout(self) -> bool:
         """Whether any chunk of the layouts is missing. They are the first metadata chunks."""
@@ -263,8 +263,7 @@ class PatchState:
 
     def complete(self) -> bool:
         """Whether every data and metadata chunk is stored."""
-        expected = self.expected()
-        return expected is not None and not expected & ~self.have.data and not self.missing_meta()
+        return self._expected is not None and not self._expected & ~self.have.data and not self.missing_meta()
 
     def missing_bytes(self) -> int:
         """Return the encrypted bytes still to fetch. Until the index is loaded, this is based on the patch record."""

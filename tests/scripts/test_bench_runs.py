@@ -139,6 +139,12 @@ def test_logprobs(run):
     assert list(run("benchmarks.logprobs", "--megabytes 0.2")["figures"]) == ["response", "stream", "request"]
 
 
+def test_history(run):
+    rows = run("benchmarks.history", "--versions 20")["rows"]
+    assert [row["version"] for row in rows] == list(range(1, 21))
+    assert rows[-1]["head, files"] > rows[0]["head, files"]
+
+
 def test_idle(run, monkeypatch):
     monkeypatch.setattr("benchmarks.idle.MEETING_S", 0)
     assert run("benchmarks.idle", "--peers 1 --seconds 0.1")["figures"]["links_of_the_head"] == 1
