@@ -9,12 +9,15 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
+from . import long_run
 from .runner import Run, run_all
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the seeds, and return 3 if one of them breaks a rule."""
     options = _parser().parse_args(arguments)
+    if options.versions:
+        return long_run.measure(options.versions, options.json)
     seeds = options.seed or range(options.first, options.first + options.seeds)
     counts: Counter[str] = Counter()
     failures, cpu_s, simulated_s = {}, 0.0, 0.0
@@ -55,6 +58,7 @@ def _parser() -> argparse.ArgumentParser:
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seeds", type=_positive, default=50, metavar="N", help="run this many seeds (default: 50)")
     which.add_argument("--seed", type=int, nargs="+", metavar="N", help="run these seeds, and print their traces")
+    which.add_argument("--versions", type=_positive, metavar="N", help="measure the cost of a step over N versions")
     parser.add_argument("--first", type=int, default=0, metavar="N", help="the first of the seeds (default: 0)")
     parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="use this many processes (default: 1)")
     parser.add_argument("--traces", type=Path, metavar="DIR", help="keep the traces of the seeds that fail")

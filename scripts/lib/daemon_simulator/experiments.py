@@ -6,11 +6,12 @@ from typing import Final
 
 from .fleet import Fleet
 from .machine import Machine
+from .scenario import Kind
 from .trainer import Trainer
 
-PATIENCE_S: Final = 200.0
-"""Longer than any of the product's retries and penalties that one run can earn."""
-_MIRROR_S: Final = 80.0
+PATIENCE_S: Final = 150.0
+"""Longer than the product's longest pause before a retry."""
+_QUIET_S: Final = 4.0
 
 
 def expect(fleet: Fleet, machine: Machine, version: int, rule: str, why: str) -> None:
@@ -53,7 +54,11 @@ def check_progress(fleet: Fleet, trainer: Trainer) -> None:
     """Publishing must work, and every host must get the new version."""
     trainer.model.step(0.01)
     hosts = fleet.hosts or [new_host(fleet)]
-    if not fleet.world.until(lambda: trainer.prepare() and trainer.publish(), PATIENCE_S):
+    for pause_s in (0, 2, 10, 40, 80):
+        fleet.world.scheduler.sleep(pause_s)
+        if trainer.prepare() and trainer.publish():
+            break
+    else:
         fleet.world.fail("progress", f"publishing still fails: {trainer.failure}")
     for host in hosts:
         expect(fleet, host, fleet.history.latest, "progress", "the faults have ended")
@@ -62,7 +67,19 @@ def check_progress(fleet: Fleet, trainer: Trainer) -> None:
 
 def check_mirror(fleet: Fleet) -> None:
     """After all machines are lost, any backup and the mirror must give the latest version."""
-    fleet.world.scheduler.sleep(_MIRROR_S)
+    world, began_s = fleet.world, fleet.world.scheduler.now_s
+
+    def is_mirrored() -> bool:
+        if world.scenario.kind is not Kind.SINGLE and (found := getattr(fleet.head.status(), "durability", None)):
+            if found.after_hosts_lost != fleet.history.latest:
+                return False
+        is_quiet = world.scheduler.now_s > max(began_s, fleet.store.grown_s) + _QUIET_S
+        return (
+            is_quiet
+            and fleet.head.ask(lambda client: not any("mirror" in each for each in client.node().problems)) is True
+        )
+
+    world.until(is_mirrored, PATIENCE_S)
     fleet.world.count("all machines are lost")
     for machine in list(fleet.machines):
         fleet.remove(machine)

@@ -20,7 +20,8 @@ _NOTICE_S: Final = 10.0
 def publish(fleet: Fleet, trainer: Trainer) -> None:
     """Train and publish one step, or several in a row."""
     world, scenario = fleet.world, fleet.world.scenario
-    for _ in range(world.random.choice((1, 3, 6) if scenario.window or scenario.has_documented_disk else (1, 1, 2))):
+    is_long = (scenario.window or scenario.has_documented_disk) and len(fleet.machines) < 4
+    for _ in range(world.random.choice((1, 2, 5) if is_long else (1, 1, 1, 2))):
         trainer.model.step(world.random.choice((0.01, 0.3, 0.6) if scenario.has_dense_steps else (0, 0.01, 0.01, 0.05)))
         if scenario.has_layout_changes and world.chance(0.3):
             trainer.model.reshape()
@@ -112,7 +113,7 @@ def back_up(fleet: Fleet, _trainer: Trainer) -> None:
 
 def idle(fleet: Fleet, _trainer: Trainer) -> None:
     """Give retention and other background work time to run."""
-    fleet.world.scheduler.sleep(fleet.world.random.choice((4, 12, 35)))
+    fleet.world.scheduler.sleep(fleet.world.random.choice((4, 4, 12, 35)))
 
 
 def lose_one(fleet: Fleet, trainer: Trainer) -> None:

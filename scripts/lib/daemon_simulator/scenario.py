@@ -59,7 +59,7 @@ class Scenario:
         return cls(
             kind=kind,
             hosts=random.choice((0, 1, 1, 1, 2) if kind is Kind.TOKEN else (0, 0, 1, 1, 2)),
-            model_bytes=1 << 20 if is_tight else 96 << 10,
+            model_bytes=512 << 10 if is_tight else 96 << 10,
             has_mirror=random.random() < 0.35,
             has_ram=random.random() < (0.3 if is_tight else 0.6),
             has_documented_disk=is_tight,
@@ -69,7 +69,7 @@ class Scenario:
             has_small_chunks=not is_tight and random.random() < 0.5,
             has_engines=random.random() < 0.5,
             has_two_sites=random.random() < 0.4,
-            window=random.choice((0, 0, 0, 12)),
+            window=random.choice((0, 0, 0, 8)),
             retain_versions=random.choice((0, 0, 0, 1, 2)),
             anchor_every=random.choice((0, 0, 0, 2)),
             full_every=random.choice((0, 0, 0, 0, 3)),

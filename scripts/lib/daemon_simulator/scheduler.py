@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from gateway_simulator.loop import VirtualLoop
 
-_MAX_SWITCHES: Final = 100_000
+_MAX_SWITCHES: Final = 50_000
 """Within one simulated second."""
 KILLED: Final = -9
 
@@ -69,6 +69,8 @@ class Scheduler(VirtualLoop):
         super().__init__()
         self.random = random
         self.current = Thread(Process("story", Host("world")))
+        self.switches = 0
+        """A measure of the CPU time that is the same in each replay."""
         self.on_switch: Callable[[Process], None] | None = None
         """Hears of each process whose turn ends."""
         self._spinning = spinning
@@ -76,7 +78,7 @@ class Scheduler(VirtualLoop):
         self._idle: list[Thread] = []
         self._poll = select.poll()
         self._watched: dict[int, list[tuple[int, Callable[[], None]]]] = {}
-        self._switches, self._counted_until_s = 0, 0.0
+        self._most_switches, self._counted_until_s = _MAX_SWITCHES, 0.0
 
     @property
     def process(self) -> Process:
@@ -159,10 +161,10 @@ class Scheduler(VirtualLoop):
         before, process = self.current, self.current.process
         if self.on_switch is not None:
             self.on_switch(process)
-        self._switches += 1
+        self.switches += 1
         if self.now_s > self._counted_until_s:
-            self._switches, self._counted_until_s = 0, self.now_s + 1
-        elif self._switches > _MAX_SWITCHES:
+            self._most_switches, self._counted_until_s = self.switches + _MAX_SWITCHES, self.now_s + 1
+        elif self.switches > self._most_switches:
             self._spinning()
         while True:
             self._run_until(self._has_runnable)

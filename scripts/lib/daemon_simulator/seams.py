@@ -52,6 +52,8 @@ _IDLE_POLLS_S: Final = {
     "daemon.runtime.home_holder._DEAD_S": 0.0,
     "daemon.serve.daemon._POLL_S": 4.0,
     "daemon.serve.train._POLL_S": 0.5,
+    "daemon.service.fleet_service._EXPIRY_S": 30.0,
+    "protocol.gossip.report_tree.MIN_ROUND_S": 5.0,
     "daemon.service.routing._POLL_S": 30.0,
     "daemon.service.tensors.remote_trainers._RIGHTS_S": 30.0,
     "daemon.service.stream_lifecycle.CHECK_S": 5.0,

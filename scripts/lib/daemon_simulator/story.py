@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from . import experiments, faults, operations
 from .fleet import Fleet
@@ -13,6 +13,8 @@ from .trainer import Trainer
 from .world import World
 
 T = TypeVar("T")
+_BUDGETS: Final = (1500, 2500, 2500, 6000)
+"""Thread switches after which no random operation begins. A small fleet thus gets a longer story."""
 
 
 def tell(fleet: Fleet) -> None:
@@ -42,8 +44,10 @@ def tell(fleet: Fleet) -> None:
 
     act(operations.publish, 0.15)
     fault_chance = world.random.choice((0.15, 0.4, 0.7))
-    for _ in range(world.random.randint(2, 12)):
-        act(_draw(world, usual), fault_chance)
+    budget = world.scheduler.switches + world.random.choice(_BUDGETS)
+    for _ in range(world.random.randint(2, 14)):
+        if world.scheduler.switches < budget:
+            act(_draw(world, usual), fault_chance)
     if world.chance(0.5):
         act(operations.shrink, 0)
         if fleet.history.pins and world.chance(0.7):
