@@ -490,7 +490,8 @@ class Mirror(Section, frozen=True):
     url: Annotated[
         str,
         _doc(
-            "s3://BUCKET/PATH, gs://…, az://…, file:///DIR, or https://HOST/PATH (read-only); '' for none. "
+            "s3://BUCKET/PATH, gs://…, az://…, file:///DIR, or https://HOST/PATH (read-only). "
+            "'' is none on the head, and the head's on other nodes. "
             "Credentials come from the environment."
         ),
     ] = ""

@@ -11,11 +11,11 @@ from typing import Final
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ...protocol.wire.mirror_index import chunk_path
-from ...protocol.wire.mirror_recovery import recovery_path
 from ...storage.errors import StorageError
 from ..net.driver import SwarmDriver
 from . import audit
 from .bucket import AccessDeniedError, Bucket, BucketError
+from .recovery_format import recovery_path
 
 POLL_S: Final = 0.5
 RETRY_S: Final = 10.0

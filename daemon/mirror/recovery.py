@@ -9,7 +9,10 @@ from typing import Final
 from ...protocol.errors import ProtocolError
 from ...protocol.wire.manifest import Header, MirrorRecord
 from ...protocol.wire.messages import ObjectKind
-from ...protocol.wire.mirror_recovery import (
+from ...protocol.wire.signatures import peek, verify
+from ..net.driver import SwarmDriver
+from .bucket import Bucket, TooLongError
+from .recovery_format import (
     MAX_RECOVERY_BYTES,
     Recovery,
     open_recovery,
@@ -17,9 +20,6 @@ from ...protocol.wire.mirror_recovery import (
     recovery_path,
     seal_recovery,
 )
-from ...protocol.wire.signatures import peek, verify
-from ..net.driver import SwarmDriver
-from .bucket import Bucket, TooLongError
 
 _PLACE: Final = re.compile("[0-9a-f]{32}")
 

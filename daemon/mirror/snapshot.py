@@ -1,6 +1,6 @@
-"""Encode a snapshot straight into the mirror, from the copies of other nodes.
+"""Encode a snapshot straight into the mirror, from the copies that any nodes have.
 
-A head without a copy of the model needs this once the fleet has dropped the chunks of the last snapshot.
+This is needed once the fleet has dropped the chunks of the last snapshot. It takes no disk space on the head.
 """
 
 from __future__ import annotations

@@ -179,11 +179,11 @@ class Writer:
             cause = "it cannot be listed"
         elif place and place.stuck_s >= STUCK_S / 2:
             version = place.missing[0].version if place.missing else order[1]
-            cause = f"no connected node supplies the chunks of version {version}, so it needs a new snapshot"
+            cause = f"no connected node supplies the chunks of version {version}"
             if stream == self._encoding:
-                cause += ", which is being made"
+                cause += "; a new snapshot is being made"
             elif stream in self._snapshots.errors:
-                cause += f": {self._snapshots.errors[stream]}"
+                cause += f"; a new snapshot failed: {self._snapshots.errors[stream]}"
         elif place and place.missing:
             cause = f"the upload of {sum(map(size_of, place.missing)) / 1e6:,.1f} MB has not finished"
         else:
@@ -236,8 +236,14 @@ class Writer:
         await self._remember(stream, record)
         self._is_busy |= await place.update(record, BEACON_S)
         self._driver.wants_snapshot.discard(stream)
-        if place.stuck_s >= STUCK_S and not self._has_fresh_snapshot(stream, place):
+        if self._out_of_reach(stream, place) and not self._has_fresh_snapshot(stream, place):
             self._driver.wants_snapshot.add(stream)
+
+    def _out_of_reach(self, stream: str, place: StreamMirror) -> bytes:
+        """Return the manifest of a version that the fleet has, and that only a snapshot can bring into the mirror."""
+        recipe = Holdings.of(self._driver.swarm, stream).newest() if place.stuck_s >= STUCK_S else None
+        version = self._gossip.manifests.get(recipe.target) if recipe else None
+        return recipe.target if recipe and version and (version.epoch, version.version) > place.newest else b""
 
     def _has_fresh_snapshot(self, stream: str, place: StreamMirror) -> bool:
         """Whether the nodes that made the missing chunks are still connected, so that new ones would fare no better."""
@@ -247,14 +253,11 @@ class Writer:
         return bool(makers) and makers <= {peer.node for peer in self._driver.swarm.connected()}
 
     async def _replace_snapshot(self, stream: str) -> None:
-        """Make a snapshot for a mirror that is stuck. A head that has a slot makes its own, in `Snapshots`."""
-        place, replica, swarm = self._places.get(stream), self._replica(stream), self._driver.swarm
-        if not (place and replica and place.stuck_s >= STUCK_S and stream in swarm.downloader.planner.seeding):
+        """Make a snapshot for a mirror that is stuck, unless a trainer or the head's own upkeep is faster."""
+        place, replica = self._places.get(stream), self._replica(stream)
+        if not (place and replica and self._owns(stream) and (target := self._out_of_reach(stream, place))):
             return
-        holdings = Holdings.of(swarm, stream)
-        recipe, order = holdings.newest(), holdings.newest_order()
-        if not (recipe and order and self._owns(stream)) or order <= place.newest:
-            return
+        order = self._gossip.manifests[target].epoch, self._gossip.manifests[target].version
         if order[0] != self._gossip.streams[stream].epoch:
             return  # this key cannot sign for it
 
@@ -267,9 +270,7 @@ class Writer:
         if (known := snapshots_from(order)) & place.contents.whole:
             return
         self._encoding = stream
-        work = asyncio.create_task(
-            upload_snapshot(self._context, self._key, replica.reader, recipe.target, place.contents)
-        )
+        work = asyncio.create_task(upload_snapshot(self._context, self._key, replica.reader, target, place.contents))
         try:
             while not work.done() and self._owns(stream) and not is_overtaken():
                 await asyncio.wait([work], timeout=TURN_S)

@@ -291,6 +291,7 @@ EXAMPLES: dict[str, Example] = {
     "signed-transition-leaf-sum": signed(replace(TRANSITION, leaf_sum=named("sum")[:16]), PUBLISHER),
     "signed-header": signed(HEADER, PUBLISHER),
     "signed-mirror": signed(MIRROR, PUBLISHER),
+    "signed-mirror-url": signed(replace(MIRROR, url="s3://weights/fleet", salt=7), PUBLISHER),
     "signed-possession": signed(POSSESSION, NODE),
     "grant": signed(enrollment.Grant(bytes(range(8)), named("secret"), 1_800_000_000, 100, b""), CA),
     "issuer-proof": signed(enrollment.IssuerProof(named("node"), b""), CA),

@@ -23,7 +23,7 @@ from support.streams import model, read_tree, write_tree
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, stream, writer
+from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, stream, transfer, writer
 from patchswarm.daemon.mirror.record import inherited_url, written_records
 from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
@@ -582,8 +582,11 @@ async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, pla
 async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_permission(root, s3, monkeypatch):
     pytest.importorskip("torch")
     monkeypatch.setattr(parts, "POLL_S", 0.05)
+    monkeypatch.setattr(parts, "RETRY_S", 0.1)
+    monkeypatch.setattr(transfer, "PATIENCE_S", 600)  # the head passes nothing on
     s3.hides_missing = True
     place, store, listing = Place(root, s3.mirror_url), bucket.Bucket(s3.mirror_url), bucket.Bucket.sizes
+    place.read = ""  # the trainer node inherits the URL
     async with (
         Single(*a_head(root, place)).running() as head,
         Single(*a_member(root, head.home, head.config, place)).running() as trainer,

@@ -1,6 +1,7 @@
 """All machines are lost, and a head comes back from an old backup and the mirror."""
 
 import asyncio
+import math
 import shutil
 
 import pytest
@@ -11,7 +12,6 @@ from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
     frequent_listings,
     has_problem,
     mirrored_up_to,
-    mirroring,
     place,
     publish_more,
     published,
@@ -20,15 +20,21 @@ from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
     whole,
 )
 from daemon.single import Single, until
+from local_fleet import free_port
+from msgspec.structs import replace
+from support.socket_ranks import LAYOUT, Ranks, steps
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.mirror import bucket, writer
+from patchswarm.daemon.mirror import bucket, parts, transfer, writer
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import restore_guard
+from patchswarm.daemon.sharded import assembly
+from patchswarm.daemon.trainer.transport.channel import Channel
+from patchswarm.daemon.trainer.transport.messages import Begin, Granted
 from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
@@ -210,3 +216,55 @@ async def test_the_mirror_keeps_a_snapshot_that_the_head_has_deleted(root, loss)
         await session(head).writer._maintain(STREAM)
         assert snapshot.attempt in head.driver.swarm.downloader.planner.mirrored[STREAM]
         await loss.check_new_host(head, 3, 2)
+
+
+async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root, loss, monkeypatch):
+    monkeypatch.setattr(writer, "STUCK_S", 0.1)
+    async with Single(loss.home, Config.load(loss.home)).running() as head:
+        await published(head, root, 0)
+        (snapshot,) = head.driver.swarm.downloader.inventory.patches.values()
+        await published(head, root, 1)
+        for name, _ in snapshot.chunks.values():
+            head.store.remove(name)
+        head.driver.rescan(STREAM)
+        head.node.reconfigure(loss.head[1])
+        await mirrored_up_to(head, 2)
+        await mirrored_up_to(head, await published(head, root, 2))
+        await loss.check_new_host(head, 3, 2)
+
+
+@pytest.mark.parametrize("is_hosted", [True, False], ids=["a host has it", "it is lost"])
+async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
+    root, place, loss, monkeypatch, is_hosted
+):
+    """Otherwise the next step leads from the version that the mirror has."""
+
+    def step():
+        with Ranks([head.config.local.socket, trainer.config.local.socket], next(data)) as ranks:
+            ranks.commit()
+
+    def is_snapshot_due():
+        with Channel(head.config.local.socket, "s", 60) as channel:
+            return channel.call(Begin(LAYOUT, "", [head.driver.node]), Granted).snapshot_due
+
+    monkeypatch.setattr(writer, "STUCK_S", 0.1)
+    monkeypatch.setattr(writer, "upload_snapshot", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(assembly, "keep_step", lambda *_: asyncio.sleep(0))
+    data, host_home = steps(), a_member(root, *loss.head, place, "host")
+    async with Single(*loss.head).running() as head, Single(*host_home).running() as host:
+        home, config = a_member(root, *loss.head, place)
+        config = replace(config, node=replace(config.node, listen=f"127.0.0.1:{free_port()}"))
+        async with Single(home, config).running() as trainer:
+            await asyncio.to_thread(step)
+            await host.committed("s", 1)
+            await until(lambda: head.driver.swarm.downloader.planner.mirrored.get("s"))
+            monkeypatch.setattr(parts.PartUploader, "_upload", lambda *_: asyncio.sleep(0))
+            monkeypatch.setattr(transfer, "PATIENCE_S", 600)
+            if not is_hosted:
+                host.driver.swarm.downloader.hold_off(math.inf)
+            await asyncio.to_thread(step)
+            await host.committed("s", 2 if is_hosted else 1)
+        mirror = session(head).writer._places["s"]
+        stuck_s = mirror.stuck_s
+        await until(lambda: mirror.stuck_s > stuck_s + 0.5 and len(list(head.driver.swarm.connected())) == 1)
+        assert await asyncio.to_thread(is_snapshot_due) == is_hosted

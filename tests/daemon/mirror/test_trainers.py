@@ -157,7 +157,6 @@ def test_a_restored_head_passes_the_mirror_on_to_a_host_that_cannot_read_it(run)
 
 @pytest.mark.extended
 def test_trainer_nodes_and_hosts_inherit_a_bucket(s3, run):
-    configure(run.head, {"mirror": {"url": s3.mirror_url}, "limits": {"upload": 20_000}})
-    os.kill(run.head.pid, signal.SIGHUP)
-    run.trainer("trainer").client.publish(run.step(), stream="s")
-    run.check_mirror_alone(1)
+    run.set_mirror(s3.mirror_url)
+    run.train(2)
+    run.check_mirror_alone(2)

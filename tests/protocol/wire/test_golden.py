@@ -37,7 +37,13 @@ def test_every_message_and_every_signed_object_has_an_example():
 
 
 def test_no_frozen_file_is_left_without_its_example():
-    assert {path.stem for path in FOLDER.glob("*.hex")} == {*EXAMPLES, "blob", "blob-trailer", "mirror-list"}
+    assert {path.stem for path in FOLDER.glob("*.hex")} == {
+        *EXAMPLES,
+        "blob",
+        "blob-trailer",
+        "mirror-list",
+        "mirror-recovery",
+    }
 
 
 def test_a_frozen_list_still_opens():

@@ -16,11 +16,11 @@ from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from ..errors import SealError
-from ..ids import Digest, digest
-from .manifest import MirrorRecord
-from .messages import ObjectKind, SignedBytes
-from .serialization import pack, unpack, unpack_as
+from ...protocol.errors import SealError
+from ...protocol.ids import Digest, digest
+from ...protocol.wire.manifest import MirrorRecord
+from ...protocol.wire.messages import ObjectKind, SignedBytes
+from ...protocol.wire.serialization import pack, unpack, unpack_as
 
 MAX_RECOVERY_BYTES: Final = 16 * 1024 * 1024
 

@@ -1,0 +1,52 @@
+"""A mirror and a backup that 0.4.0 wrote bring a stream back after all machines are lost."""
+
+import shutil
+
+import pytest
+from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
+from daemon.conftest import Fleet
+from daemon.mirror.test_end_to_end import said, set_mirror
+from daemon.sharded.conftest import Cluster
+from support.checkpoints import files_of
+from support.released import FIFTH, released_command
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("is_early", [True, False], ids=["early backup and an upgrade", "later backup"])
+def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
+    released, steps, mirror, backup = released_command(FIFTH), checkpoints(tmp_path), root / "mirror", root / "backup"
+    mirror.mkdir()
+
+    def publish(version):
+        folder = next(steps)
+        assert head.publish(folder, "qwen")["version"] == version
+        Cluster.until(lambda: any(each["version"] == version for each in said(head, "mirrored")))
+        return files_of(folder)
+
+    with Fleet(root) as fleet:
+        head = add(fleet, "head", released)
+        head.command("backup", backup)
+        set_mirror(head, url := f"file://{mirror}")
+        head.start()
+        publish(1)
+        if not is_early:
+            head.command("backup", backup, "--force")
+        isolated = add(fleet, "isolated", released, mirror={"url": url})
+        latest = publish(2)
+        if is_early:
+            switch(head, CURRENT)
+            Cluster.until(lambda: any(mirror.glob("recovery/*/" + "?" * 32)))
+        head.kill()
+        shutil.rmtree(head.home)
+
+        head.use(CURRENT)
+        head.command("restore", backup, *(["--mirror", url] if is_early else []))
+        head.start()
+        (host := add(fleet, "host", CURRENT)).start()
+        fleet.check(host, "qwen", 2, latest)
+        latest = publish(3)
+        head.stop()
+        host.stop()
+        isolated.start()  # with the key that the released head gave it
+        fleet.check(isolated, "qwen", 3, latest)
