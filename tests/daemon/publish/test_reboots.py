@@ -108,3 +108,15 @@ async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records
         assert again.node.service.status(STREAM).files.pending_steps == 2
         async with again.node.service.open_version(STREAM, 6000) as opened:
             assert contents(opened.path) == files
+
+
+async def test_the_stored_recipe_grows_with_each_step_and_ends_with_a_lost_chunk(rig):
+    async with rig.running() as head:
+        view, gossip = head.driver.view, head.driver.swarm.gossip
+        for _ in range(4):
+            await step(rig)
+            await until(lambda: len(view.complete(STREAM)) == rig.count)
+            assert list(view.stored_recipe(STREAM, gossip.head_digest(STREAM)).chain) == gossip.routes(STREAM)
+        head.store.remove(rig.patches(Route.STEP)[0].parts[0].index.chunks[0][0])
+        head.driver.rescan(STREAM)
+        assert view.stored_recipe(STREAM, gossip.head_digest(STREAM)) is None

@@ -14,6 +14,7 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
+from patchswarm.storage.shares.baseline import State
 
 STREAM = "qwen"
 
@@ -118,3 +119,13 @@ async def test_a_sweep_waits_for_the_records_that_a_catalog_has_lost(root, kind)
         again.driver.learn((each, data) for each, _, data in records)
         await until(lambda: not orphans & set(again.store.names()))
         assert set(again.store.names()) == whole
+
+
+async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_not_heard(root):
+    async with head_of(root) as head:
+        pass
+    own, *_ = left_behind(head.home)
+    async with Single(head.home, head.config).running() as again:
+        again.node._trainer._baseline(STREAM).pending = State(bytes(16), chunks=[own])
+        await again.node._chores._retention.sweep(at_once=True)
+        assert again.store.names() == [own]

@@ -756,3 +756,21 @@ def test_a_node_that_wants_only_metadata_retries_after_a_reject(monkeypatch):
     world.run(1)
     hosts = [world.add(f"host{number}", "a", dialable=False) for number in range(6)]  # connected only to the head
     world.until(lambda: all(version.lists.keys() <= host.store.keys() for host in hosts), 60)
+
+
+def test_the_metadata_of_a_failed_publish_stays_until_all_records_are_here():
+    world = World()
+    (head,) = world.fleet()
+    one = world.draft(head)
+    head.say(one.end()[:2])
+    failed = world.draft(head, after=one)
+    head.begin(failed)
+    head.send_pages(failed)
+    head.begin(world.draft(head, after=one))
+    world.run(3)
+    layout = failed.opening.parts[0].layout.chunks[0][0]
+    assert layout in head.store
+    assert not failed.chunks.keys() & head.store.keys()
+    head.say(one.end())
+    world.run(2)
+    assert layout not in head.store

@@ -116,3 +116,11 @@ def test_a_disk_that_fills_in_mid_download_pauses_it(world):
     assert here <= received(world, version, member) < 40
     disk.free = 10**9
     world.until(lambda: member.has(version), 60)
+
+
+def test_a_head_reserves_no_download_for_its_own_publish(world):
+    (head,), disk = world.fleet(), Disk(0)
+    head.swarm.downloader.planner.room = disk.ask
+    head.begin(world.draft(head))
+    world.run(2)
+    assert set(disk.asked) == {(0, 0)}

@@ -232,3 +232,14 @@ def test_a_node_whose_disk_is_full_starts_all_the_same(catalog, path):
     again.close()
     lose(path)
     assert reopened(path)[1] == [*WHOLE, b"object 3"]
+
+
+def test_a_failed_write_does_not_take_back_what_an_earlier_one_made_durable(catalog, path, monkeypatch):
+    def full(*_):
+        raise NoSpaceError("no space left")
+
+    monkeypatch.setattr(Files, "commit", full)
+    with pytest.raises(NoSpaceError):
+        catalog.put_objects([signed(2), signed(3)])
+    logged = SignedLog(log_path(path), Files()).read().values()
+    assert {each.data for each in logged if each.what != SETTING} == {b"object 1", b"object 2"}
