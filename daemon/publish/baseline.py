@@ -19,10 +19,9 @@ import structlog
 
 from ...protocol.chain.durability import Recipe
 from ...protocol.chain.snapshot_policy import size_of
-from ...protocol.gossip import state
 from ...protocol.wire.manifest import Route
 from ...storage import ram_folder
-from ...storage.errors import NoSpaceError, SlotDamagedError, SlotsBusyError
+from ...storage.errors import NoSpaceError, SlotDamagedError, SlotsBusyError, StorageError
 from ...storage.files import Files
 from ...storage.slots.manager import Slot
 from ...storage.space import DISK_SHARE, JOURNAL_SHARE, SLACK_SHARE
@@ -64,16 +63,32 @@ class BaselinePlacement:
     # -- what restores it -----------------------------------------------------------------------------------
 
     async def chain(self, current: Slot) -> Recipe | None:
-        """Return how this disk gives a version without its slot, unless the next version ends that."""
+        """Return how this disk gives a version without its slot."""
         driver, stream, deadline_s = self._context.driver, current.stream, time.monotonic() + _COUNT_S
         while uncounted(driver, stream) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- no event tells of it
             await asyncio.sleep(0.01)
         recipe = stored_recipe(driver, stream, current.manifest)
-        recipe = recipe or stored_recipe(driver, stream, current.manifest, (await self._bases.check())[0])
-        if recipe and recipe.chain and current.version - recipe.chain[0].version >= state.WINDOW - 1:
-            first = recipe.chain[0].order
-            if len({each.order for each in driver.swarm.gossip.routes(stream) if each.order >= first}) >= state.WINDOW:
-                return None  # gossip is about to forget its first patch
+        return recipe or stored_recipe(driver, stream, current.manifest, (await self._bases.check())[0])
+
+    async def protect(self, *, is_base: bool = False) -> Recipe | None:
+        """Rely on the chain and return it, or else sync the slots. Hold the build lock. Raises as `settle` does."""
+        current, store = self._replica.current(), self._context.store
+        recipe = await self.chain(current) if current and not is_base else None
+        if is_base or (recipe is None and self._replica.pending.base()):
+            await self._secure()
+            return None
+        if recipe and self._slots.is_only_copy:  # chunks from peers and a user's files may never have been synced
+            names = (name for patch in recipe.chain for name in chunk_names(store, patch))
+            try:
+                await finish(asyncio.to_thread(lambda: store.sync(dict.fromkeys(names))))
+                await self._context.driver.persist()
+            except StorageError:
+                self._context.driver.rescan(self._slots.stream)
+                await self._secure()
+                return None
+            if recipe.start:
+                await finish(asyncio.to_thread(self._bases.sync, recipe.start))
+        self._slots.is_only_copy = self.gave_up_chain = False
         return recipe
 
     async def settle(self, size_bytes: int, *, is_base: bool) -> None:
@@ -81,12 +96,7 @@ class BaselinePlacement:
 
         Raises StorageError or OSError if a power cut could take that version or the one before it.
         """
-        slots, current = self._slots, self._replica.current()
-        recipe = await self.chain(current) if current and not is_base else None
-        if is_base or (recipe is None and slots.slots()):
-            await self._secure()
-        else:
-            await self.rely_on(recipe)
+        slots, recipe = self._slots, await self.protect(is_base=is_base)
         if not slots.folder.is_in_ram and not (self._is_on_disk and size_bytes >= ram_folder.MIN_BYTES):
             return
         with going_on("the baseline was not moved"):
@@ -102,17 +112,6 @@ class BaselinePlacement:
                     _log.warning(ON_DISK, stream=slots.stream, size_bytes=size_bytes, reason=reason)
                 else:
                     _log.info("the baseline is in RAM", stream=slots.stream, size_bytes=size_bytes)
-
-    async def rely_on(self, recipe: Recipe | None) -> None:
-        """Stop syncing the slots, because `recipe` restores them or there are none. Hold the build lock."""
-        store = self._context.store
-        if recipe and self._slots.is_only_copy:  # chunks from peers and a user's files may never have been synced
-            names = (name for patch in recipe.chain for name in chunk_names(store, patch))
-            await finish(asyncio.to_thread(lambda: store.sync(dict.fromkeys(names))))
-            await self._context.driver.persist()
-            if recipe.start:
-                await finish(asyncio.to_thread(self._bases.sync, recipe.start))
-        self._slots.is_only_copy = self.gave_up_chain = False
 
     async def _why_not_ram(self, size_bytes: int) -> str:
         slots, storage = self._slots, self._context.config().storage
@@ -213,7 +212,7 @@ class BaselinePlacement:
         size_bytes, recent = current.layout.size, self._context.driver.swarm.gossip.routes(current.stream)[-4:]
         step_bytes = min((size_of(each) for each in recent if each.kind is Route.STEP), default=0)
         journal_bytes = 0 if self._is_volatile else min(DECODED_PER_PATCH_BYTE * step_bytes, size_bytes)
-        journal_bytes = max(journal_bytes, int(JOURNAL_SHARE * size_bytes) - self._upkeep.margin_bytes)
+        journal_bytes = max(max(journal_bytes, int(JOURNAL_SHARE * size_bytes)) - self._upkeep.margin_bytes, 0)
         return 2 * step_bytes + journal_bytes + (self._upkeep.ram_bytes() if self._is_on_disk else size_bytes)
 
     async def _free(self, wanted_bytes: int, safe: Slot | None = None) -> int:
@@ -224,16 +223,15 @@ class BaselinePlacement:
     async def _give_up_chain(self, current: Slot, more_bytes: int) -> None:
         """Rely on the slot, and delete the chain from its start until the next steps and `more_bytes` have room."""
         has_chain = await self.chain(current) is not None
-        if has_chain:
-            await self._verify(current)
         try:
             await self._secure()
         except NoSpaceError:
             if synced_elsewhere(self._context.driver, current.stream) != current.order:
                 raise await self.too_small(current.layout.size, "the baseline, which is in RAM") from None
-            await self._free(self._kept_bytes(current) + more_bytes, current)
-            await self._secure()
+        if has_chain:
+            await self._verify(current)
         await self._free(self._kept_bytes(current) + more_bytes, current)
+        await self._secure()
         if has_chain and await self.chain(current) is None:
             self.gave_up_chain = True
             _log.info("old chain deleted for room; the slot is synced", stream=current.stream, version=current.version)

@@ -19,6 +19,7 @@ from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.reader import Source, scan
 from ...storage.errors import NoSpaceError
+from ...storage.files import named
 from ...storage.slots.manager import Slot
 from ..config.home import TOKENS
 from ..errors import ConflictError, NotRisingError, RefusedError
@@ -154,7 +155,8 @@ class Publisher:
         tries = _ROOM_TRIES
         while True:
             try:
-                made = await attempt(may_repair=may_repair, as_snapshot=as_snapshot)
+                with named(self._context.store.root.parent):
+                    made = await attempt(may_repair=may_repair, as_snapshot=as_snapshot)
             except RepairFirstError as error:
                 assert replica.repair_with is not None
                 await self._make_way(replica.stream)

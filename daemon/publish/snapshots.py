@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -44,7 +45,7 @@ from ...storage.space import Reservation
 from ..config.schema import Stream
 from ..replica.building.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
-from ..replica.upkeep.maintenance import Maintenance
+from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import STEPS_SHARE
 from ..runtime.threads import finish
 from .announcement import Announcer
@@ -244,13 +245,16 @@ class Snapshots:
             current = replica.current()
             if current is None or self._is_busy():
                 return False
-            if recipe := await self.baseline.chain(current):
-                await self.baseline.rely_on(recipe)
+            recipe = None
+            with going_on("the baseline is not safe from a power cut"):
+                recipe = await self.baseline.protect()
         if self._metadata.is_missing(current):
             if into := await self._metadata.recreate(current):
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
-        for base in due_renewals(current.order, self._context.driver.swarm.gossip.routes(replica.stream)):
+        swarm = self._context.driver.swarm
+        by_number = swarm.has_old_followers(replica.stream)
+        for base in due_renewals(current.order, swarm.gossip.routes(replica.stream), by_number=by_number):
             self._renew(base, current)
         await self._replace_lost_base()
         routes = self._context.driver.view.entry_patches(replica.stream)
@@ -264,6 +268,7 @@ class Snapshots:
             spare_bytes=0 if has_users else int(STEPS_SHARE * current.layout.size),
             anchor_every=self._options.anchor_every,
             full_every=self._options.full_every,
+            by_number=by_number,
         )
         is_lost = self._is_chain_lost(has_chain=bool(recipe or await self.baseline.chain(current)))
         if is_lost or await self.baseline.is_short(current):
@@ -330,10 +335,11 @@ class Snapshots:
     def _next_start(self, current: Slot, held: set[bytes] | None) -> tuple[bytes, int] | None:
         """Return the manifest and the version from which the next cumulative patch starts, apart from the bases."""
         view, every = self._context.driver.view, self._options.anchor_every
-        if self._replica.slots.count == 1 or (current.epoch, current.version - every) < self._tried:
+        since = partial(self._context.driver.swarm.gossip.versions_since, current.stream)
+        if self._replica.slots.count == 1 or since(self._tried) < every:
             return None
         if held is not None:  # at most steps, this spares a look at all patches
-            held = {name for name in held if (each := view.manifest(name)) and each.version <= current.version - every}
+            held = {name for name in held if (at := view.manifest(name)) and since((at.epoch, at.version)) >= every}
         start = b"" if held == set() else cumulative_start(current.manifest, view.complete(current.stream), held)
         return (start, found.version) if (found := view.manifest(start)) else None
 

@@ -103,8 +103,7 @@ class OnDemand:
         self._wake = asyncio.Event()
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
-        self.lacks_space = False
-        """Whether the last build ran out of space."""
+        self._lacked_space = False
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
@@ -283,7 +282,7 @@ class OnDemand:
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
-        self._is_short = self.lacks_space = False
+        self._is_short = self._lacked_space = False
         self._wake.set()
 
     def make_room(self) -> None:
@@ -292,9 +291,14 @@ class OnDemand:
             self._is_short = True
             self._schedule.wake()
 
+    @property
+    def lacks_space(self) -> bool:
+        """Whether a build that is still due has run out of space."""
+        return self._lacked_space and bool(self._schedule.route or self._schedule.rebuilding)
+
     def lacked_space(self, steps: int) -> None:
         """Apply fewer steps at a time, since the undo journal of this many did not fit."""
-        self.lacks_space = True
+        self._lacked_space = True
         self._most_steps, self._cramped_until_s = max(steps // 2, 1), time.monotonic() + _CRAMPED_S
 
     # -- readers --------------------------------------------------------------------------------------------

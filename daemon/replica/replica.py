@@ -53,7 +53,7 @@ from ..runtime.threads import finish
 from .building.builder import AT_A_TIME, VersionBuilder
 from .building.fault_check import FaultCheck
 from .building.local_base import LocalBase
-from .building.patch_reader import MetadataReader
+from .building.patch_reader import MetadataReader, chunk_names
 from .building.relative_steps import RelativeSteps
 from .building.staging import Staging
 from .decode_ahead import DecodeAhead
@@ -304,6 +304,8 @@ class Replica:
         rebuilt = partial(self._loop.call_soon_threadsafe, self.rebuilt, route[-1].target)
         is_postponed, event = False, "files rebuilt" if route[-1] in self.pending.steps else "committed"
         try:
+            if self.rebuilds.lacks_space and not route[0].source:
+                await self._give_way_to(route, manifest.size)
             if len(route) == 1 and await self.deltas.stage(route[0], current):
                 self.versions.notify()
             rebuild = partial(self.builder.rebuild, route, manifest, self.base.source, rebuilt, self.deltas.staged)
@@ -333,6 +335,23 @@ class Replica:
         self.deltas.confirm(route)
         self.versions.committed(slot)
         self.rebuilds.built()
+
+    async def _give_way_to(self, route: Sequence[Transition], size_bytes: int) -> None:
+        """Sync a chain that needs no slot, and delete the outdated slot if the new one fits only in its place."""
+        old = self.pending.base()
+        if old is None or self.slots.mark.is_above(route[-1].order) or self.slots.leases.is_leased(old):
+            return
+
+        def replace_with_chunks() -> None:
+            names = dict.fromkeys(name for patch in route for name in chunk_names(self.store, patch))
+            if all(map(self.store.check, names)):
+                self.store.sync(names)
+                self.slots.inventory.drop(old)
+                _log.warning("slot deleted to make room for a snapshot", stream=self.stream, version=old.version)
+
+        if 0 < size_bytes - self.slots.free_bytes() < old.layout.size:
+            await self._driver.persist()
+            await finish(asyncio.to_thread(replace_with_chunks))
 
     async def _update_standby(self) -> None:
         """Bring the standby slot to the committed version."""

@@ -23,7 +23,7 @@ from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..block_table import block_table
 from ..checkpoint.mapped_files import Bytes, MappedFiles
-from ..errors import StorageError
+from ..errors import NoSpaceError, StorageError
 from ..files import Files, make_folders
 from ..memory_map import prefault
 from ..parallel import for_each
@@ -161,6 +161,7 @@ class SlotWriter:
         self._applying = 0
         self._ended = False
         self._broken: str | None = None
+        self._no_space = ""
 
     @property
     def directory(self) -> Path:
@@ -409,6 +410,8 @@ class SlotWriter:
             yield mapped
         except BaseException as error:
             self._broken = f"a chunk failed: {error}"
+            if isinstance(error, NoSpaceError):
+                self._no_space = str(error)
             if isinstance(error, BaseMismatchError):
                 self.note_mismatch(IN_WEIGHTS)
             raise
@@ -427,6 +430,8 @@ class SlotWriter:
     def _check(self) -> None:
         if self._ended:
             raise StorageError(f"{self.directory} is not being built any more")
+        if self._no_space:  # the caller gets the error of any one thread, and may be able to make room
+            raise NoSpaceError(f"{self.directory} can only be aborted: {self._no_space}")
         if self._broken:
             raise StorageError(f"{self.directory} can only be aborted: {self._broken}")
 

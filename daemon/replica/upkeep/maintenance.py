@@ -14,7 +14,7 @@ from ....protocol.swarm.holdings import Order
 from ....protocol.wire.manifest import Transition
 from ....storage.catalog.database import Catalog
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import SlotsBusyError, StorageError
+from ....storage.errors import StorageError
 from ....storage.files import Files
 from ....storage.scrub import ChunkScrub, scrub_chunks
 from ....storage.slots.disk.state import stored_manifests
@@ -22,7 +22,6 @@ from ....storage.slots.manager import Slot
 from ...config.schema import Storage
 from ...net.driver import SwarmDriver
 from ...runtime.threads import finish, in_thread
-from ..building.patch_reader import chunk_names
 from ..pending import steps_to_mark
 from ..replica import Replica
 from .reservations import Reservations
@@ -94,44 +93,17 @@ class Maintenance:
 
     async def _make_room(self) -> None:
         """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""
-        stalled = [replica for replica in self._replicas.values() if replica.rebuilds.lacks_space]
-        if not (self._room.short or stalled):
+        if not (self._room.short or any(replica.rebuilds.lacks_space for replica in self._replicas.values())):
             return
         for replica in list(self._replicas.values()):
             await self._retention.shrink(replica)
         await self._retention.sweep(at_once=True, pending=self._pending)
-        for replica in stalled:
-            if not replica.building_lock.locked():
-                replica.rebuilds.lacks_space = False
-                await self._replace_slot(replica)
         for stream in list(self._room.short):
             self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
             if stream in self._replicas:
                 self._replicas[stream].failures.report(what)
                 self._replicas[stream].rebuilds.make_room()
-
-    async def _replace_slot(self, replica: Replica) -> None:
-        """Delete an outdated slot if a stored snapshot fits only in its place."""
-        async with replica.exclusive():
-            route, old = replica.schedule.route, replica.pending.base()
-            new = self._driver.view.manifest(route[-1].target) if route and not route[0].source else None
-            if not (route and old and new) or replica.slots.mark.is_above(route[-1].order):
-                return
-            if not 0 < new.size - replica.slots.free_bytes() < old.layout.size:
-                return
-
-            def replace_with_chunks() -> None:
-                names = dict.fromkeys(name for patch in route for name in chunk_names(self._store, patch))
-                if all(map(self._store.check, names)):
-                    self._store.sync(names)
-                    replica.slots.inventory.drop(old)
-                    _log.warning("slot deleted to make room for a snapshot", stream=old.stream, version=old.version)
-
-            await self._driver.persist()
-            with contextlib.suppress(SlotsBusyError):
-                await finish(asyncio.to_thread(replace_with_chunks))
-        replica.versions.lost()
 
     async def free(self, wanted_bytes: int, safe: Mapping[str, Order] | None = None) -> int:
         """Delete what is not needed until `wanted_bytes` are free in the home, and return how many are.

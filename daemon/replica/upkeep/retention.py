@@ -55,7 +55,7 @@ _MEMORY_PER_CHUNK: Final = 1024
 
 def stored_recipe(driver: SwarmDriver, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
     """Return how the patches that this node has in full give a version, from nothing or from one of the `copies`."""
-    return _recipe(driver.view.complete(stream), target, copies)
+    return driver.view.stored_recipe(stream, target, copies)
 
 
 def _recipe(stored: Sequence[Transition], target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
@@ -198,18 +198,20 @@ def delete_chunks(
 
     `named` are further chunks to delete, such as those known only from index pages.
     """
-    doomed = set(named)
+    doomed, metadata = set(named), set[bytes]()
     for transition in gone:
-        doomed.update(_metadata_names(transition))
+        metadata.update(_metadata_names(transition))
         try:
             doomed.update(chunk_names(store, transition))
         except (StorageError, SealError) as error:
             _log.debug("chunks not listed", version=transition.version, reason=str(error))
+    doomed |= metadata
     for transition in kept:
         if not doomed:
             break
         doomed.difference_update(_metadata_names(transition))
-    here = [name for name in doomed if store.has(name)]
+    # The metadata goes last, so that it still lists what a crash has left.
+    here = sorted(filter(store.has, doomed), key=metadata.__contains__)
     for name in here:
         store.remove(name)
     return len(here)

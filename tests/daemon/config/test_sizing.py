@@ -1,5 +1,7 @@
 """`--model-size` chooses the number of slots."""
 
+from pathlib import Path
+
 import pytest
 from click.testing import CliRunner
 
@@ -7,7 +9,9 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.config.sizing import choose_slots
+from patchswarm.daemon.errors import BadInputError
 from patchswarm.storage import files
+from patchswarm.storage.space import DISK_SHARE
 
 MB = 10**6
 
@@ -43,3 +47,14 @@ def test_a_rollout_host_counts_two_copies_and_the_chunks_beside_them(tmp_path, m
     assert [choose_slots(tmp_path, tmp_path, size * MB, is_head=False) for size in (400, 600)] == [2, 1]
     monkeypatch.setattr(files.Files, "free_bytes", lambda *_: 1000 * MB)
     assert choose_slots(tmp_path, tmp_path, 400 * MB, is_head=False) == 1
+
+
+@pytest.mark.parametrize("is_head", [False, True])
+def test_the_disk_that_the_manual_names_is_just_enough(tmp_path, monkeypatch, is_head):
+    manual = (Path(__file__).parents[3] / "docs/operations.md").read_text()
+    assert f"plan {DISK_SHARE:g} times the model" in manual
+    monkeypatch.setattr(files.Files, "is_in_memory", lambda *_: False)
+    monkeypatch.setattr(files.Files, "free_bytes", lambda *_: round(DISK_SHARE * 1000) * MB)
+    assert choose_slots(tmp_path, tmp_path, 1000 * MB, is_head=is_head) == 1
+    with pytest.raises(BadInputError, match="this model needs"):
+        choose_slots(tmp_path, tmp_path, 1001 * MB, is_head=is_head)

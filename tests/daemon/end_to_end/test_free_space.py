@@ -6,18 +6,21 @@ import re
 import shutil
 import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
-from local_fleet import COMMAND, CommandError, clean_environment
-from support.checkpoints import files_of, model, stepped, write
+from daemon.single import short_path
+from local_fleet import COMMAND, CommandError, Node, clean_environment
+from support.checkpoints import files_of, model, stepped, tensor, write
 
 from patchswarm.daemon.errors import Exit
 from patchswarm.storage.files import Files
+from patchswarm.storage.ram_folder import RamFolder
 from patchswarm.storage.slots.disk.state import read_state, write_state
+from patchswarm.storage.space import DISK_SHARE
 
 pytestmark = pytest.mark.extended
 
@@ -257,3 +260,56 @@ def test_a_full_home_still_gives_leases_and_deltas_and_names_the_cause(own_fleet
         until(lambda: node.client.status(stream).last_error is None)
         fleet.publish(write(tmp_path / "3", stepped(tensors, random)), stream)
         node.stop()
+
+
+@contextmanager
+def small_disk(place, size_bytes):
+    """An ext4 file system with so much free space. Unlike a tmpfs, it counts as a disk."""
+    place.mkdir(parents=True, exist_ok=True)
+    image = place.with_suffix(".img")
+    made = ["mkfs.ext4", "-q", "-m0", "-b4096", image, f"{size_bytes * 3 // 2 >> 20}M"]
+    if not shutil.which(made[0]) or subprocess.call(made) or subprocess.call(["mount", "-o", "loop", image, place]):
+        pytest.skip("this machine cannot mount a loop device")
+    try:
+        with (place / "lost+found/ballast").open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(place).free - size_bytes)
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", place], check=True)
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("baseline", ["slot_dir", "auto"])
+def test_a_head_and_a_host_with_the_documented_disk_outlast_it(stream, tmp_path, random, baseline):
+    tensors, size_bytes = {f"w{n}": tensor("BF16", (8 << 20,), random) for n in range(6)}, 96 << 20
+    with short_path() as root, ExitStack() as stack:
+        head, host = Node(root, "head", "a"), Node(root, "host", "b")
+        for node in head, host:
+            stack.enter_context(small_disk(node.home, int(DISK_SHARE * size_bytes)))
+            stack.callback(node.kill)
+        stack.callback(RamFolder(head.home / "slots" / stream).free)
+        head.init()
+        config = head.home / "config.toml"
+        text = re.sub(r"(?m)^baseline = .*", f'baseline = "{baseline}"', config.read_text())
+        config.write_text(
+            text.replace("[mirror]", f'[mirror]\nurl = "file://{tmp_path}"') if baseline != "auto" else text
+        )
+        head.start()
+        for version in range(1, 41):
+            shutil.rmtree(tmp_path / "step", ignore_errors=True)
+            tensors = stepped(tensors, random, 0.008)
+            result = head.client.publish(write(tmp_path / "step", tensors), stream=stream)
+            assert (result.version, result.patch_bytes > size_bytes / 20) == (version, version == 1)
+            if version == 15:
+                head.kill()
+                RamFolder(head.home / "slots" / stream).free()
+                head.start()
+            if version == 25:
+                host.join(head.invite(), "--rebuild", "on_demand")
+                host.start()
+        host.client.wait(stream, at_least=version, timeout_s=120)
+        with host.client.lease(stream) as lease:
+            assert files_of(lease.path) == files_of(tmp_path / "step")
+        assert head.log.read_text().count("snapshot created") > 1
