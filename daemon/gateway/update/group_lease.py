@@ -223,7 +223,11 @@ class Group:
                 self._links.put_version(version.manifest, leases[0].path)
             for remote in remotes:
                 remote.require(self.path_of(leases[0]))
-            yield leases[0]
+            try:
+                yield leases[0]
+            finally:
+                for remote in remotes if not restore and leases[0]._abandoned else ():  # noqa: SLF001
+                    remote.abandon()  # the engine goes on reading on those hosts too
 
     def path_of(self, lease: AsyncLease) -> str:
         """Return the path under which the engine finds a version that `holding` holds, on all of its hosts."""
@@ -324,6 +328,10 @@ class RemoteHold:
                 f"{self._member.name} holds version {self._version.version} at {self._held.path}, this host at {path}; "
                 "give all hosts of a group the same storage.slot_dir"
             )
+
+    def abandon(self) -> None:
+        """Only detach from the hold when the context is left. Its host then lets the lease expire."""
+        self._held = None
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         if self._tasks:
