@@ -9,10 +9,12 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from patchswarm.daemon.client import errors, schemas
 from patchswarm.daemon.client.aio_client import AsyncConnection
 from patchswarm.daemon.client.calls import ApiCall
-from patchswarm.daemon.client.fleet import Controllers, FleetTurns, Registration
+from patchswarm.daemon.client.fleet import Controller, Controllers, FleetTurns, Registration
 
 from .faults import Fault, Faults
 from .loop import PROCESS
@@ -57,6 +59,11 @@ class Daemon:
         self.node = f"{len(fleet):02x}" * 32
         self.replicas = {stream: _Replica(versions) for stream, versions in world.versions.items()}
         self.leases: dict[str, _Lease] = {}
+        self.damaged_parts: dict[str, Any] = {"files": ()}
+        """What its doubts say about the place of the damage."""
+        self.traits: dict[type, dict[str, object]] = {}
+        """Fields that it sets in its answers of a type."""
+        self.controllers: list[Controller] = []
         self._world, self._faults, self._fleet = world, faults, fleet
         self._on_demand = world.scenario.on_demand
         self._size_bytes = int(world.scenario.reload_s * 1e9)  # the gateway expects a reload to read 1 GB/s
@@ -66,14 +73,14 @@ class Daemon:
 
     # -- what happens to it -----------------------------------------------------------------------------------
 
-    async def fetch(self, version: Version) -> None:
-        """Fetch and commit a version that was announced."""
+    async def fetch(self, version: Version, fetch_s: float = 0.0, commit_s: float = 0.0) -> None:
+        """Fetch and commit a version that was announced, by default in a random time."""
         replica, random = self.replicas[version.stream], self._world.random
-        await self._work(random.uniform(0.01, 0.4))
+        await self._work(fetch_s or random.uniform(0.01, 0.4))
         replica.fetched = max(replica.fetched, version.number)
         self._wake()
         if not self._on_demand:
-            await self._work(random.uniform(0.01, 0.8))
+            await self._work(commit_s or random.uniform(0.01, 0.8))
         if version.number > replica.current:
             replica.current = version.number
             if not (self._on_demand and replica.slots):
@@ -109,7 +116,7 @@ class Daemon:
         replica.damage.find(now_s)
         replica.damage, first, last = None, (0, replica.damaged_from), (0, replica.fetched)
         name = f"{self.name}-{next(self._numbers)}"
-        doubt = schemas.Doubt(id=name, first=first, last=last, at=now_s, reason="damage", files=())
+        doubt = schemas.Doubt(id=name, first=first, last=last, at=now_s, reason="damage", **self.damaged_parts)
         replica.doubts = [*replica.doubts, doubt]
         self._world.reach(self.name, "doubt", f"{stream} {first[1]} to {last[1]}")
         for lease in self.leases.values():
@@ -129,10 +136,11 @@ class Daemon:
 
     def has_files(self, version: Version) -> bool:
         """Return whether a version's folder exists."""
-        now_s = self._world.loop.now_s
-        return version.number in self.replicas[version.stream].slots or any(
-            each.version is version and each.until_s > now_s for each in self.leases.values()
-        )
+        return version.number in self.replicas[version.stream].slots or self.is_leased(version)
+
+    def is_leased(self, version: Version) -> bool:
+        """Return whether a lease keeps a version's files from being overwritten."""
+        return any(each.version is version and each.until_s > self._world.loop.now_s for each in self.leases.values())
 
     def values(self, version: Version) -> Weights:
         """Return what a version's files or its absolute delta hold."""
@@ -161,7 +169,7 @@ class Daemon:
         if fault is Fault.SLOW:
             await self._hang(ask, hang_s)
         try:
-            answer = None if fault in {Fault.REFUSED, Fault.UNSENT} else await self._answer(ask)
+            answer: Any = None if fault in {Fault.REFUSED, Fault.UNSENT} else await self._answer(ask)
         except errors.LocalError:
             await asyncio.sleep(0.001)
             raise
@@ -172,7 +180,7 @@ class Daemon:
                 raise errors.UnavailableError("an injected error")
             if fault in {Fault.UNSENT, Fault.BROKEN}:
                 raise errors.ConnectionLostError("an injected disconnect")
-        return answer
+        return replace(answer, **self.traits[type(answer)]) if type(answer) in self.traits else answer
 
     async def _hang(self, ask: ApiCall[Any], hang_s: float) -> None:
         limit_s = ask.timeout_s(Connection.TIMEOUT_S) or hang_s
@@ -216,13 +224,14 @@ class Daemon:
             case ["streams", stream, "verify"]:
                 await asyncio.sleep(0.3)
                 self._world.reach(self.name, "slots hashed")
-                self._repair(stream)
+                if body.repair:
+                    self._repair(stream)
                 return schemas.VerifyReport([])
             case ["streams", _, "turns"]:
                 told = {each.node: each.gossiped.turn for each in self._fleet if each.is_up and each.gossiped}
                 return FleetTurns(nodes={node: [turn] for node, turn in told.items() if turn}, lag_s=_GOSSIP_S)
             case ["controllers"]:
-                return Controllers(cluster="simulated", node=self.node, controllers=[])
+                return Controllers(cluster="simulated", node=self.node, controllers=self.controllers)
             case ["node"]:
                 return self  # the gateway reads only `node`
         raise NotImplementedError(f"the modeled daemon has no route {ask.path}")
@@ -259,7 +268,7 @@ class Daemon:
             stream=stream,
             state=schemas.StreamState.CURRENT if replica.current == head.number else schemas.StreamState.FETCHING,
             current=self._info(replica.versions[replica.current]) if replica.current else None,
-            head=schemas.HeadInfo(epoch=0, version=head.number, manifest=head.manifest),
+            head=schemas.HeadInfo(epoch=head.epoch, version=head.number, manifest=head.manifest),
             lag=head.number - replica.current,
             doubts=replica.doubts,
             files=files,
@@ -328,9 +337,9 @@ class Daemon:
     def _identity(self, version: Version) -> dict[str, Any]:
         return {
             "stream": version.stream,
-            "epoch": 0,
+            "epoch": version.epoch,
             "version": version.number,
-            "label": "",
+            "label": version.label,
             "manifest": version.manifest,
             "size_bytes": self._size_bytes,
         }

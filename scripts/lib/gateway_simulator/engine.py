@@ -62,6 +62,9 @@ class Witness(Protocol):
     def reloading(self, version: Version) -> None:
         """The engine is about to load a whole version."""
 
+    def writing(self) -> None:
+        """The engine is about to apply a delta."""
+
     def changed(self) -> None:
         """A call may have changed the engine."""
 

@@ -35,6 +35,8 @@ class EngineApi:
         self.engine: Engine | None = None
         self.commanded = asyncio.Event()
         """Set by each call that is no poll."""
+        self.instead: dict[str, tuple[int, object]] = {}
+        """These routes give this status and body, and do nothing."""
         self._calls: list[Call] = []
         self._world, self._faults, self._witness = world, faults, witness
         self._is_vllm = world.scenario.engine == "vllm"
@@ -114,11 +116,12 @@ class EngineApi:
         return 0.05 if command and what != "Describe" else 0.0
 
     def _generate(self, engine: Engine, call: Call, body: dict[str, Any]) -> None:
+        adapter = body.get("lora_path") or body.get("model", "").rpartition(":")[2]
         generation = Generation(
             call,
             name=body.get("rid") or f"cmpl-{call.request_headers.get('X-Request-Id')}-0",
             request=body.get("seed"),
-            adapter=body.get("lora_path") or body.get("model", "").rpartition(":")[2],
+            adapter=adapter[-1] if isinstance(adapter, list) else adapter,
             cache_key=body.get("cache_salt") or body.get("extra_key", ""),
             length=body.get("max_tokens", 1),
             streamed=body.get("stream", False),
@@ -132,6 +135,8 @@ class EngineApi:
             return 400, "unknown action"
         if isinstance(command, plugin.Reload):
             self._witness.reloading(self._world.at(command.path))
+        elif isinstance(command, plugin.Commit):
+            self._witness.writing()
         replies = [rank.handle(command) for rank in engine.ranks]
         if self._is_vllm:
             return 200, {"results": msgspec.to_builtins(replies)}
@@ -140,6 +145,8 @@ class EngineApi:
     def _route(self, engine: Engine, call: Call, body: dict[str, Any]) -> tuple[int, object]:
         """The two engines' routes have different names, except for those that mean the same."""
         match call.path:
+            case path if path in self.instead:
+                return self.instead[path]
             case "/weight_info" | "/model_info":
                 return 200, {"weight_version": engine.label, "model_path": engine.path}
             case "/is_sleeping" | "/is_paused":

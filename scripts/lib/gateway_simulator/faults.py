@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
@@ -32,12 +33,22 @@ class Faults:
         self.suffered: set[Trouble] = set()
         self.until_s = 0.0
         """Until when a fault may have kept the gateway from hearing or acting."""
+        self.script: Callable[[str], tuple[Fault | None, float]] | None = None
+        """If set, it sees every call and chooses its fault."""
         self._world = world
         self._kinds = world.random.sample(list(Fault), world.random.choice([1, 2, len(Fault)]))
         self._rates: dict[str, float] = {}
 
     def draw(self, trouble: Trouble, who: str, call: str, *, is_poll: bool) -> tuple[Fault | None, float]:
-        """Return a call's fault, if any, and how long it hangs. In each run, a few routes fail most of the time."""
+        """Return a call's fault, if any, and how long it hangs."""
+        fault, hang_s = self.script(call) if self.script else self._choose(trouble, call, is_poll=is_poll)
+        if fault:
+            self._world.reach(who, f"call with {fault}", f"{call}, {hang_s:g} s" if hang_s else call)
+            self.suffer(trouble, hang_s)
+        return fault, hang_s
+
+    def _choose(self, trouble: Trouble, call: str, *, is_poll: bool) -> tuple[Fault | None, float]:
+        """In each run, a few routes fail most of the time."""
         world = self._world
         if call not in self._rates:
             is_weak = world.random.random() < (0.4 if call in (*PAUSES, *RESUMES) else 0.15)
@@ -47,8 +58,6 @@ class Faults:
         fault, hang_s = world.random.choice(self._kinds), 0.0
         if fault in {Fault.SLOW, Fault.UNANSWERED}:
             hang_s = STALL_S * world.random.choice([0.1, 0.1, 0.2, 0.2, 0.2, 0.5, 0.5, 1.3, 1.3, 3, 7])
-        world.reach(who, f"call with {fault}", f"{call}, {hang_s:g} s" if hang_s else call)
-        self.suffer(trouble, hang_s)
         return fault, hang_s
 
     def suffer(self, trouble: Trouble, for_s: float | None = None) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -30,9 +31,9 @@ _SHARED: Final = "what the nodes know each other by"
 
 
 class Host:
-    """The first of `daemons` and `gateways` are on the node with the engine's port."""
+    """The first of `daemons` and `gateways` are on the node with the engine's port. `settings` are its gateway's."""
 
-    def __init__(self, world: World, seams: Seams, index: int) -> None:
+    def __init__(self, world: World, seams: Seams, index: int, **settings: Any) -> None:
         scenario = world.scenario
         self.name, self.world, self.faults = f"host{index}", world, Faults(world)
         self.seen: Evidence = Evidence(
@@ -63,7 +64,7 @@ class Host:
             verify_period_s=VERIFY_S,
         )
         supervise = Supervisor(world, self.api, sockets, self.boot).run if scenario.supervised else None
-        self.gateways = [Gateway(world, seams, names[0], leader, supervise)]
+        self.gateways = [Gateway(world, seams, names[0], replace(leader, **settings), supervise)]
         self.seen.status = self.gateways[0].status
         self.gateways[0].on_start = self.judge.gateway_started
         seams.servers[self.api.name] = self.api.accept
@@ -101,7 +102,12 @@ class Host:
             self.world.reach(self.name, "client hangs up")
         except aiohttp.ClientError:
             error = "a disconnect"
-        request.ended_s = self.world.loop.now_s
+        request.ended_s, request.error, request.status, request.answer = (
+            self.world.loop.now_s,
+            error,
+            call.status,
+            answer,
+        )
         self.world.note(self.name, f"ends request {request.number}: {call.status} {answer}")
         if error:
             self.world.reached[f"request gets {error}"] += 1

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from patchswarm.daemon.engines import plugin_protocol as plugin
 from patchswarm.daemon.engines.plugin_protocol import Reply
 
 from .daemon import Daemon
 from .faults import Faults
-from .scenario import MODEL, Trouble
+from .scenario import LOSE_TRACK, MODEL, Trouble
 from .world import Damage, Weights, World
 
 
@@ -22,6 +24,12 @@ class Rank:
         self.weights = weights
         self.manifest = ""
         self.asleep = False
+        self.instead: dict[type, Reply] = {}
+        """It gives these replies without running their commands."""
+        self.last: dict[type, plugin.Command] = {}
+        """The last command of each type."""
+        self.traits: dict[str, object] = {}
+        """Fields that it sets in all its replies."""
         self._world, self._faults, self._daemon = world, faults, daemon
         self._relative = self._calibrated = self._checked = self._disputed = False
         self._calibrating: bool | None = None
@@ -58,10 +66,16 @@ class Rank:
             raise RankError("the tensors do not fit the model")
         if not self._daemon.has_files(version):
             raise RankError(f"{path} does not exist")
+        if not (self._daemon.is_leased(version) or self._faults.suffered & LOSE_TRACK):
+            self._world.fail("lease", f"a worker reads {path}, which {self._daemon.name} has not leased out")
         return self._daemon.values(version)
 
     def handle(self, command: plugin.Command) -> Reply:
         """Run a command of the gateway."""
+        self.last[type(command)] = command
+        return replace(self.instead.get(type(command)) or self._reply(command), **self.traits)
+
+    def _reply(self, command: plugin.Command) -> Reply:
         try:
             reply = None if isinstance(command, plugin.Describe) else self._run(command)
         except RankError as error:
@@ -96,6 +110,8 @@ class Rank:
                 self.manifest, self._calibrating, self._calibrated = command.manifest, command.keep, False
                 return self._calibrate(sliced=command.sliced)
             case plugin.Continue():
+                if self._calibrating is not None:
+                    self.read(self._world.versions[MODEL][self.weights.number].path)
                 return self._calibrate(sliced=True)
             case plugin.Stage():
                 return self._stage(command)
@@ -104,7 +120,10 @@ class Rank:
             case plugin.Compare(path) | plugin.Verify(path):
                 if not self._calibrated:
                     raise RankError("the gateway has not loaded a version into this worker")
-                return self._compare(self.read(path), getattr(command, "name", ""), "files")
+                reply = self._compare(self.read(path), getattr(command, "name", ""), "files")
+                if reply.mismatched and not getattr(command, "provisional", False):
+                    self.forget()
+                return reply
             case plugin.CompareSums():
                 if self.manifest != command.manifest or not self._relative:
                     raise RankError(f"the worker does not hold version {command.version}")
@@ -130,23 +149,23 @@ class Rank:
 
     def _calibrate(self, *, sliced: bool) -> Reply | None:
         if self._calibrating is not None:
-            if sliced and self._world.random.random() < 0.3:
+            if sliced and self._world.shows("calibrates on", 0.3):
                 return Reply(pending=True)
             self._relative, self._calibrating, self._calibrated = self._calibrating, None, True
         return None
 
     def _stage(self, command: plugin.Stage) -> Reply:
-        daemon, random = self._daemon, self._world.random
+        daemon, shows = self._daemon, self._world.shows
         if self.manifest != command.start_manifest or (command.relative and not self._relative):
             raise RankError(f"the worker does not hold version {command.start}")
         if self._staged is None or self._staged[0] != command:
             if not (daemon.is_up or (command.relative and not command.path)):
                 raise RankError("no daemon answers")
-            if not daemon.is_up or daemon.replicas[MODEL].fetched < command.end or random.random() < 0.2:
+            if not daemon.is_up or daemon.replicas[MODEL].fetched < command.end or shows("stages on", 0.2):
                 return Reply(pending=True)
             if problem := daemon.delta_problem(MODEL, command.start, command.end, command.after_doubts):
                 raise RankError(problem)
-            if command.relative and random.random() < 0.5 and self._differs(Weights(command.start)):
+            if command.relative and shows("notices damage", 0.5) and self._differs(Weights(command.start)):
                 self.forget()
                 return Reply(mismatched=("weight",))
             end = self._world.versions[MODEL][command.end]
@@ -161,7 +180,7 @@ class Rank:
         if self._write_fails():
             raise RankError("out of memory")
         self.weights = Weights(stage.end, tuple(dict.fromkeys(self.weights.damage + damage)))
-        if stage.path and (command.check or self._world.random.random() < 0.3):  # a sample can miss a difference
+        if stage.path and (command.check or self._world.shows("notices damage", 0.3)):  # a sample can miss it
             files = self.read(stage.path)
             differs = self._differs(files)
             self.weights = files if command.check else self.weights

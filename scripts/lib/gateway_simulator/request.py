@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any, Final
 
 import msgspec
 
@@ -10,6 +11,15 @@ from .engine import TOKEN_S, Generation
 from .network import Call
 from .scenario import DRAIN_S, MODEL, Trouble
 from .world import World
+
+_HEADERS: Final = {
+    "min_version": "Min",
+    "max_version": "Max",
+    "exact_version": "Exact",
+    "any_of": "Any-Of",
+    "min_cache_version": "Min-Cache",
+    "wait_s": "Wait",
+}
 
 
 @dataclass(eq=False, kw_only=True)
@@ -19,7 +29,13 @@ class Request:
     number: int
     stream: str
     length: int = 1
-    constraint: dict[str, int] = field(default_factory=dict)
+    constraint: dict[str, Any] = field(default_factory=dict)
+    in_headers: bool = False
+    """Where the constraint is sent."""
+    session: str = ""
+    headers: dict[str, str] = field(default_factory=dict)
+    body: dict[str, object] = field(default_factory=dict)
+    """Further fields."""
     keyed: bool = True
     streamed: bool = False
     partial: bool = False
@@ -32,6 +48,10 @@ class Request:
     """Whether it reached the engine before the gateway's process first labelled its stream."""
     received: int = 0
     """How many tokens the client has got."""
+    error: str = ""
+    status: int = 0
+    answer: dict[str, Any] = field(default_factory=dict)
+    """The response, or its last event."""
 
     @classmethod
     def draw(cls, world: World, number: int) -> Request:
@@ -49,6 +69,7 @@ class Request:
         request.keyed = not world.has(Trouble.UNKEYED_REQUESTS, 0.25)
         request.streamed = request.keyed and random.random() < 0.3
         request.partial = random.random() < 0.5
+        request.session, request.in_headers = "episode" * (number % 2), number % 3 == 0
         return request
 
     def __str__(self) -> str:
@@ -60,14 +81,20 @@ class Request:
         """Return whether a version meets the constraint. It does not use the gateway's own code for that."""
         bound = self.constraint.get
         oldest = max(bound("min_version", 0), bound("min_cache_version", 0))
-        return oldest <= version <= bound("max_version", version) and version == bound("exact_version", version)
+        is_named = version == bound("exact_version", version) and version in bound("any_of", [version])
+        return bool(is_named and oldest <= version <= bound("max_version", version))
 
     def call(self) -> Call:
-        """Return it as an HTTP call. The engine learns its number from `seed`, and half of all share a session."""
+        """Return it as an HTTP call. The engine learns its number from `seed`."""
         body: dict[str, object] = {"seed": self.number, "max_tokens": self.length, "stream": self.streamed}
         if self.stream != MODEL:
             body["model"] = self.stream
-        if self.constraint:
+        headers = {"X-Patchswarm-Partial": str(self.partial)} | ({"X-Session-Id": self.session} if self.session else {})
+        if self.in_headers:
+            headers |= {
+                f"X-Weight-Version-{_HEADERS[name]}": str(it).strip("[]") for name, it in self.constraint.items()
+            }
+        elif self.constraint:
             body["weight_version"] = self.constraint
-        headers = {"X-Patchswarm-Partial": str(self.partial)} | ({"X-Session-Id": "episode"} if self.number % 2 else {})
+        body, headers = body | self.body, headers | self.headers
         return Call("POST", "/v1/completions" if self.keyed else "/v1/score", msgspec.json.encode(body), headers)

@@ -48,6 +48,16 @@ class Trouble(StrEnum):
     GATEWAY_RESTARTS = "gateway restarts"
 
 
+LOSE_TRACK: Final = frozenset(
+    {
+        Trouble.ENGINE_CALLS,
+        Trouble.DAEMON_CALLS,
+        Trouble.MEMBER_CALLS,
+        Trouble.DAEMON_RESTARTS,
+        Trouble.GATEWAY_RESTARTS,
+    }
+)
+"""After these, a call may take effect when its sender has given it up, and a lease may be left to expire."""
 _FREQUENT: Final = (Trouble.ENGINE_CALLS, Trouble.TRAINER_PAUSES, Trouble.LONG_REQUESTS, Trouble.BAD_VERSIONS)
 
 

@@ -14,13 +14,13 @@ from typing import Final
 
 from .host import Host
 from .loop import SpinError
+from .recovery import leaked_lease, unrecovered
 from .request import Request
-from .rules.evidence import NOTICE_S
 from .rules.turns import check_turns
 from .scenario import MODEL, TROUBLE_S, Trouble
 from .seams import Seams
 from .troubles import EVENTS
-from .world import Version, ViolationError, Weights, World
+from .world import Version, ViolationError, World
 
 _RECOVERY_S: Final = 240.0
 """Several times the longest delay between two attempts, and the life of a lease that nobody renews."""
@@ -78,13 +78,13 @@ class _Story:
                 self._publish(stream)
             for host in self._hosts:
                 host.start()
-            await self._until("start", self._unrecovered)
+            await self._until("start", unrecovered)
             idle_tasks = [len(gateway.process.tasks) for gateway in self._hosts[0].gateways]
             await self._make_trouble()
             for stream, versions in world.versions.items():
                 if versions[-1].bad:
                     self._publish(stream)
-            await self._until("recovery", self._unrecovered)
+            await self._until("recovery", unrecovered)
             await self._step_in_peace()
             await self._until("leak", partial(self._leak, idle_tasks))
             await self._watch()
@@ -164,7 +164,7 @@ class _Story:
         reloads = world.reached["full reload"]
         for stream in world.versions:
             self._publish(stream)
-        await self._until("recovery", self._unrecovered)
+        await self._until("recovery", unrecovered)
         await self._ask_all()
         if world.scenario.plugin and world.reached["full reload"] > reloads:
             world.fail("needless reload", "the first step after the recovery was no delta")
@@ -179,7 +179,7 @@ class _Story:
                 )
                 asked.append((host, requests[-1]))
                 self._tasks.create_task(host.send(requests[-1]))
-        await self._until("recovery", self._unrecovered)
+        await self._until("recovery", unrecovered)
         for host, request in asked:
             if not request.received:
                 host.seen.fail("recovery", f"it was ready, and request {request.number} has failed")
@@ -197,28 +197,8 @@ class _Story:
             check_turns([host.seen for host in self._hosts])
         await asyncio.sleep(_LOOK_S)
 
-    def _unrecovered(self, host: Host) -> str:
-        """Return what a host lacks to be idle on the newest versions, or ""."""
-        if request := next((each for each in host.seen.requests if each.ended_s is None), None):
-            return f"request {request.number} has not ended"
-        engine = host.api.engine
-        if engine is None or engine.paused:
-            return f"the engine is {'paused' if engine else 'down'}"
-        newest = {stream: versions[-1].number for stream, versions in self._world.versions.items()}
-        for stream, number in newest.items():
-            if set(engine.holds(stream)) != {Weights(number)}:
-                return f"the engine has {engine.holds(stream)} instead of {number}-{stream}"
-        if MODEL in newest and engine.setup != self._world.versions[MODEL][-1].setup:
-            return "the engine has an old config"
-        status = host.seen.status()
-        if not (status and status.ready and host.seen.served() == newest) or status.active_requests:
-            return f"its status is {status}"
-        is_recent = host.faults.until_s and host.faults.calm_s(0) < NOTICE_S
-        return "a fault may still have effects" if is_recent else ""
-
     def _leak(self, idle_tasks: list[int], host: Host) -> str:
         for gateway, before in zip(host.gateways, idle_tasks, strict=True):
             if len(gateway.process.tasks) > before + _SPARE_TASKS:
                 return f"{gateway.name} has {len(gateway.process.tasks)} tasks, and had {before} at first"
-        leases = (lease for daemon in host.daemons for lease in daemon.leases.values())
-        return next((f"{each.version.manifest} is still leased" for each in leases if each.attached), "")
+        return leaked_lease(host)

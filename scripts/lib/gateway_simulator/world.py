@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Final, Literal
 
 from .loop import VirtualLoop
 from .scenario import Scenario, Trouble
 
 ROOT: Final = "/nonexistent"
-"""Versions have no real files, and the gateway takes a missing folder for an empty checkpoint."""
+"""Most versions have no real files, and the gateway takes a missing folder for an empty checkpoint."""
+
+Quirk = Literal["calibrates on", "stages on", "notices damage"]
 
 
 class ViolationError(Exception):
@@ -33,6 +35,10 @@ class Version:
     has_delta: bool = True
     setup: int = 0
     """Stands for its config and tokenizer."""
+    label: str = ""
+    epoch: int = 0
+    """Numbers go on rising in a new one."""
+    root: str = ROOT
 
     @property
     def manifest(self) -> str:
@@ -42,7 +48,7 @@ class Version:
     @property
     def path(self) -> str:
         """Its folder on every node."""
-        return f"{ROOT}/{self.stream}/{self.number}"
+        return f"{self.root}/{self.stream}/{self.number}"
 
 
 @dataclass(eq=False)
@@ -81,6 +87,12 @@ class World:
         self.over = False
         self.reached: Counter[str] = Counter()
         self.trace: list[str] = []
+        self.quirks: set[Quirk] | None = None
+        """If set, the workers always show these and never the others."""
+
+    def shows(self, quirk: Quirk, chance: float) -> bool:
+        """Return whether a worker does this now."""
+        return self.random.random() < chance if self.quirks is None else quirk in self.quirks
 
     def has(self, trouble: Trouble, chance: float) -> bool:
         """Return whether to make this trouble now, and count it."""

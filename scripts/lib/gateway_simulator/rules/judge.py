@@ -58,6 +58,11 @@ class Judge:
         self._seen.world.reached["full reload" if version.stream == MODEL else "adapter load"] += 1
         self.pauses.touched("loaded")
         self.service.reloading(version)
+        self.writing()
+
+    def writing(self) -> None:
+        """Judge the moment at which weights change."""
+        self.pauses.writing()
 
     def changed(self) -> None:
         """Judge the status."""
@@ -76,6 +81,7 @@ class Judge:
         self.changed()
         if self._seen.now_s < self.pauses.trainer_until_s:
             turns.check_urgency(self._seen, self.pauses.trainer_since_s)
+        labels.check_registered(self._seen, registration)
         self.service.registered(registration)
         self.service.check_progress(self._served)
         self.service.has_served |= not registration.problem and all(registration.streams.values())

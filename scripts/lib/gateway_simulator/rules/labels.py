@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from patchswarm.daemon.client.fleet import Registration
+
 from ..request import Request
 from ..scenario import MODEL, Trouble
 from .evidence import NOTICE_S, Evidence
@@ -35,6 +37,7 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
         start, end, cache = (fields[f"weight_version_{name}"] for name in ("start", "end", "cache"))
     else:  # only a stream's last event names the end
         start, end, cache = int(headers["X-Weight-Version"]), max(numbers), int(headers["X-Weight-Version-Cache"])
+    _check_precision(seen, request, headers, start, end, cache)
     for number in numbers:
         if not start <= number <= end:
             seen.fail("label", f"{what} is labelled {start} to {end}, and has a token of version {number}")
@@ -52,6 +55,28 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
     reached["answer on an older prefix"] += cache != start
     reached["answer with a constraint"] += bool(request.constraint)
     reached["answer of an adapter"] += request.stream != MODEL
+
+
+def _check_precision(
+    seen: Evidence, request: Request, headers: Mapping[str, str], start: int, end: int, cache: int
+) -> None:
+    """A range that is too wide is true of every token, and still wrong."""
+    what, served = f"request {request.number} is labelled {start} to {end}", seen.served().get(request.stream, end)
+    if start != request.served.get(request.stream) or end > served:
+        seen.fail("label", f"{what}, but began on {request.served} and ended on {served}")
+    told = [int(headers.get(f"X-Weight-Version{name}", end)) for name in ("", "-Start", "-Cache", "-End")]
+    if told[:3] != [start, start, cache] or not end <= told[3] <= served:
+        seen.fail("label", f"{what} with a cache of {cache}, and its headers say {told}")
+    if cache != start and not (request.session or request.body or request.headers):
+        seen.fail("prefix", f"{what} with a cache of {cache}, but has no session")
+
+
+def check_registered(seen: Evidence, registration: Registration) -> None:
+    """Barriers and routers believe the registration, so it names no version that the engine has yet to load."""
+    served = seen.served()
+    for stream, told in registration.streams.items():
+        if told and told.version > served.get(stream, told.version):
+            seen.fail("status", f"it registers {told.version}-{stream}, and serves {served}")
 
 
 def check_served(seen: Evidence, served: Mapping[str, int]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ..request import Request
+from ..scenario import Trouble
 from .evidence import NOTICE_S, Evidence
 
 
@@ -41,6 +42,12 @@ class PauseRules:
         """The gateway must leave an engine alone that somebody else holds."""
         if self.other_holds:
             self._seen.fail("another's pause", f"the gateway has {how} the engine")
+
+    def writing(self) -> None:
+        """Weights change only in a pause, unless somebody else or a restart has ended it."""
+        seen, excuses = self._seen, {Trouble.OTHER_PAUSES, Trouble.ENGINE_RESTARTS, Trouble.GATEWAY_RESTARTS}
+        if (engine := seen.engine()) and not (engine.paused or seen.faults.suffered & excuses):
+            seen.fail("update's pause", "weights change while the engine runs")
 
     def generated(self, request: Request) -> None:
         """A stopped request runs only while an update drains."""
