@@ -258,6 +258,8 @@ class ChainPlanner:
         held = following.held
         if following.partial:
             held, known = frozenset((following.partial,)), [each for each in known if each.source]
+        elif self.prefers_steps and not following.is_cramped and (steps := self._next_step(following, target, known)):
+            return steps
         cheapest = plan_route(held, target, known, self._cost, bad)
         if not cheapest or following.is_cramped:
             return cheapest
@@ -283,6 +285,14 @@ class ChainPlanner:
             if serves and left >= _UNOBTAINABLE and self._awaits_steps(following, cheapest):
                 return None
         return cheapest
+
+    def _next_step(self, following: FollowedStream, target: bytes, known: list[Transition]) -> tuple[Transition, ...]:
+        """Return the stored steps from the only slot, and then the only patch to `target`, if these form a chain."""
+        step, last = Route.STEP, [each for each in known if each.target == target]
+        if len(last) != 1 or len(following.held) != 1 or following.bad:
+            return ()
+        chain = plan_route(following.held, target, [each for each in known if each.kind is step], self._cost)
+        return chain if chain and chain[0].source and self._count_stored(chain, 0) >= len(chain) - 1 else ()
 
     def _awaits_steps(self, following: FollowedStream, detour: tuple[Transition, ...]) -> bool:
         """Whether the steps that a chain avoids may yet turn up. After an outage, records arrive in any order."""

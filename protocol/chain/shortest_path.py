@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from typing import Final
@@ -32,16 +31,20 @@ def plan_route(
     """
     if target in held:
         return ()
-    base, leading_to = Route.BASE, defaultdict[bytes, list[Transition]](list)
-    for patch in transitions:
-        if patch.kind is not base and patch.attempt not in bad:
-            leading_to[patch.target].append(patch)
+    base = Route.BASE
+    usable = [each for each in transitions if each.kind is not base and each.attempt not in bad]
+    only: dict[bytes, Transition | None] = {}  # the patch to each version, or None if there are several
+    for each in usable:
+        only[each.target] = None if each.target in only else each
     end: list[Transition] = []  # where there is no choice, as along most steps, no cost is needed
-    while target and target not in held and len(leading_to[target]) == 1:
-        end += leading_to.pop(target)
-        target = end[-1].source
-    others = itertools.chain.from_iterable(leading_to.values())
-    start = _search(held, target, others, missing_bytes) if target and target not in held else ()
+    while target and target not in held and (patch := only.get(target)):
+        del only[target]
+        end.append(patch)
+        target = patch.source
+    start: tuple[Transition, ...] | None = ()
+    if target and target not in held:
+        others = (each for each in usable if each.target in only)
+        start = _search(held, target, others, missing_bytes) if target in only else None
     return None if start is None else (*start, *reversed(end))
 
 

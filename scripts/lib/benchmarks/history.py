@@ -33,6 +33,12 @@ def usage(node: Node) -> dict[str, float]:
     return {"memory MiB": rss_bytes(node.pid) / MIB, "files": len(sizes), "home MiB": sum(sizes) / MIB}
 
 
+def wait_for(host: Node, version: int) -> None:
+    """Wait until the host has committed a version."""
+    if host.client.wait(STREAM, version, 120) is None:
+        raise SystemExit(f"bench_history: the host did not get version {version}")
+
+
 def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
     """Yield the figures after each of ROWS equal parts of the run."""
     head, host = fleet.add_head(), fleet.add("host", "eu-west/b", start=False)
@@ -49,8 +55,8 @@ def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
             weights.view(np.uint16)[random.integers(WEIGHTS, size=CHANGED)] ^= 1
             save_file({"weight": weights}, file)
             version = head.client.publish(file.parent, stream=STREAM).version
-            if host.client.wait(STREAM, version, 120) is None:
-                raise SystemExit(f"bench_history: the host did not get version {version}")
+            wait_for(host, max(version - 1, 1))
+        wait_for(host, version)
         figures = {"version": version, "ms per step": 1000 * (time.monotonic() - began_s) / steps}
         for node, used_s in before.items():
             own = {"CPU ms": 1000 * (cpu_s(node.pid) - used_s) / steps} | usage(node)
