@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from patchswarm.daemon.client.client import Client
+
 from .fleet import Fleet
 from .machine import Machine
-from .scenario import Kind
 from .trainer import Trainer
 
 PATIENCE_S: Final = 150.0
@@ -65,24 +66,45 @@ def check_progress(fleet: Fleet, trainer: Trainer) -> None:
     fleet.world.count("checked: publishing works, and all hosts follow")
 
 
-def check_mirror(fleet: Fleet) -> None:
-    """After all machines are lost, any backup and the mirror must give the latest version."""
-    world, began_s = fleet.world, fleet.world.scheduler.now_s
+def check_repair(fleet: Fleet, trainer: Trainer) -> None:
+    """After another program has damaged a host's files and chunks, it must hand out only right bytes, and recover."""
+    world, host = fleet.world, fleet.world.random.choice(fleet.hosts)
+    host.disk.sync()
+    host.kill()
+    if engine := host.process("engine"):
+        world.scheduler.end(engine)
+    for path in (*sorted(host.home.glob("slots/*/*/*.safetensors")), *sorted(host.home.glob("chunks/??/*"))):
+        if world.chance(0.5 if path.suffix else 0.1) and (data := bytearray(path.read_bytes())):
+            data[world.random.randrange(len(data))] ^= 1
+            path.write_bytes(data)
+            world.count("damaged file", path)
+    fleet.start(host)
+    if world.chance(0.5):
+        expect(fleet, host, fleet.history.latest, "progress", "the head can repair it")
+    check_progress(fleet, trainer)
 
-    def is_mirrored() -> bool:
-        if world.scenario.kind is not Kind.SINGLE and (found := getattr(fleet.head.status(), "durability", None)):
-            if found.after_hosts_lost != fleet.history.latest:
-                return False
+
+def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
+    """After all machines are lost, perhaps during the next upload, any backup and the mirror must give a version."""
+    world, began_s, version = fleet.world, fleet.world.scheduler.now_s, fleet.history.latest
+
+    def seems_mirrored() -> bool:
+        durability, node = getattr(fleet.head.status(), "durability", None), fleet.head.ask(Client.node)
+        if node is None or (durability and durability.after_hosts_lost != version):
+            return False
         is_quiet = world.scheduler.now_s > max(began_s, fleet.store.grown_s) + _QUIET_S
-        return (
-            is_quiet
-            and fleet.head.ask(lambda client: not any("mirror" in each for each in client.node().problems)) is True
-        )
+        return is_quiet and not any("mirror" in each for each in node.problems)
 
-    world.until(is_mirrored, PATIENCE_S)
-    fleet.world.count("all machines are lost")
+    world.until(seems_mirrored, PATIENCE_S)
+    if world.chance(0.4):
+        fleet.store.failing = world.random.choice((0, 0.2))
+        trainer.model.step(0.3)
+        trainer.publish()
+        world.scheduler.sleep(world.random.random())
+        fleet.store.failing = 0.0
+    world.count("all machines are lost")
     for machine in list(fleet.machines):
         fleet.remove(machine)
     fleet.restore()
-    expect(fleet, new_host(fleet), fleet.history.latest, "mirror", "the mirror had time to get it")
-    fleet.world.count("checked: a backup and the mirror give the latest version")
+    expect(fleet, new_host(fleet), version, "mirror", "the mirror had time to get it")
+    world.count("checked: a backup and the mirror give the mirrored version")

@@ -57,9 +57,8 @@ def rank_dies(fleet: Fleet, machine: Machine) -> None:
 
 def mirror_outage(fleet: Fleet, _machine: Machine) -> None:
     """Have some or all requests to the object store fail."""
-    if fleet.world.scenario.has_mirror:
-        fleet.store.failing = fleet.world.random.choice((0.2, 1.0))
-        fleet.world.count("mirror outage", f"{fleet.store.failing:.0%} of the requests fail")
+    fleet.store.failing = fleet.world.random.choice((0.2, 1.0))
+    fleet.world.count("mirror outage", f"{fleet.store.failing:.0%} of the requests fail")
 
 
 FAULTS: Final[dict[Fault, int]] = {

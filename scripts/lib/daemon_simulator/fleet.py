@@ -27,6 +27,8 @@ class Fleet:
         self.world, self.store, self.history = world, store, History(world)
         self.head = head = Machine(world, Role.HEAD)
         self.machines = [head]
+        self.is_untroubled = True
+        """Whether nothing has happened yet that would excuse a failed publish."""
         self.backups: list[Path] = []
         self.require(head, "init", "--site", "a", "--listen", f"{head.host.address}:7340")
         self._configure(head)
@@ -41,6 +43,10 @@ class Fleet:
     def hosts(self) -> list[Machine]:
         """The rollout hosts."""
         return [each for each in self.machines if each.role is Role.HOST]
+
+    def anyone(self) -> Machine:
+        """Choose a machine. The head is twice as likely as another."""
+        return self.world.random.choice([self.head, *self.machines])
 
     def require(self, machine: Machine, *arguments: object) -> str:
         """Run a command that must succeed, and return its output."""
@@ -88,6 +94,8 @@ class Fleet:
         machine.destroy()
         self.machines.remove(machine)
         self.history.forget(machine)
+        if self.machines == [self.head]:
+            self.world.count("only the head is left")
 
     def back_up(self) -> None:
         """Save the head's state outside the cluster."""
@@ -98,10 +106,8 @@ class Fleet:
 
     def restore(self) -> None:
         """Make a new head at the address of the removed one, from any of the backups."""
-        self.head, backup = (
-            Machine(self.world, Role.HEAD, self.head.host.address),
-            self.world.random.choice(self.backups),
-        )
+        self.head = Machine(self.world, Role.HEAD, self.head.host.address)
+        backup = self.world.random.choice(self.backups)
         self.machines.insert(0, self.head)
         self.require(self.head, "restore", backup)
         self.world.count("restore", f"{self.head} from {backup.name}")

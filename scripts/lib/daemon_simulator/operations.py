@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from . import experiments, programs
+from . import experiments, faults, programs
 from .fleet import Fleet
 from .machine import Machine, Role
 from .scenario import STREAM, Kind
@@ -26,6 +26,8 @@ def publish(fleet: Fleet, trainer: Trainer) -> None:
         if scenario.has_layout_changes and world.chance(0.3):
             trainer.model.reshape()
         if not (trainer.prepare() and trainer.publish()):
+            if fleet.is_untroubled:
+                world.fail("progress", f"a publish fails without any fault: {trainer.failure}")
             return
         world.scheduler.sleep(world.random.choice((0, 0, 0.6)))
 
@@ -51,6 +53,8 @@ def roll_back(fleet: Fleet, _trainer: Trainer) -> None:
     if result := head.ask(lambda client: client.rollback(STREAM, to, label=label)):
         fleet.world.count("rollback to a pin" if pinned else "rollback", f"version {result.version} is {to}")
         history.acknowledge(result, label)
+    elif pinned and fleet.is_untroubled:
+        fleet.world.fail("pin", f"a rollback to a pin fails without any fault: {head.failure}")
     else:
         fleet.world.count("rollback fails", head.failure)
 
@@ -100,10 +104,9 @@ def stop(fleet: Fleet, _trainer: Trainer) -> None:
 
 def requeue(fleet: Fleet, trainer: Trainer) -> None:
     """End the job. The next may publish the weights that it has loaded, as the manual advises."""
-    if fleet.world.scenario.kind is Kind.TOKEN:
-        trainer.end_job()
-        if fleet.world.chance(0.6) and trainer.prepare():
-            trainer.publish()
+    trainer.end_job()
+    if fleet.world.chance(0.6) and trainer.prepare():
+        trainer.publish()
 
 
 def back_up(fleet: Fleet, _trainer: Trainer) -> None:
@@ -135,26 +138,50 @@ def lose_head(fleet: Fleet, trainer: Trainer) -> None:
     if fleet.hosts and fleet.backups and fleet.world.until(is_heard, 5):
         _lose(fleet, [fleet.head])
         fleet.restore()
+        if fleet.world.chance(0.4):
+            publish(fleet, trainer)
+        if not fleet.world.until(is_heard, experiments.PATIENCE_S):
+            fleet.world.fail("progress", f"{fleet.head} and {fleet.hosts[0]} do not agree on the latest version")
+        fleet.world.scheduler.sleep(1)
+        fleet.head.disk.sync()  # otherwise a later power cut and the loss of that host could leave no record
         if fleet.world.chance(0.5):
             experiments.check_promise(fleet, trainer)
 
 
-def shrink(fleet: Fleet, trainer: Trainer) -> None:
-    """Shrink the fleet to its head, as far as `leave` and `train` allow, or by force."""
-    world = fleet.world
-    match world.random.randrange(4):
-        case 0:
-            _lose(fleet, fleet.machines[1:])
-        case 1:
-            _lose(fleet, fleet.hosts)
-            trainer.end_job()
-        case _:
-            trainer.end_job()
-            for machine in world.random.sample(fleet.machines[1:], len(fleet.machines) - 1):
-                if not machine.is_scheduled:
-                    _leave(fleet, machine)
-    if fleet.machines == [fleet.head]:
-        world.count("only the head is left")
+def all_leave(fleet: Fleet, trainer: Trainer) -> None:
+    """End the job, and then run `leave` everywhere but on the head."""
+    trainer.end_job()
+    for machine in fleet.world.random.sample(fleet.machines[1:], len(fleet.machines) - 1):
+        if not machine.is_scheduled:
+            _leave(fleet, machine)
+
+
+def lose_hosts(fleet: Fleet, trainer: Trainer) -> None:
+    """Lose all hosts, and then end the job."""
+    _lose(fleet, fleet.hosts)
+    trainer.end_job()
+
+
+def lose_all_but_head(fleet: Fleet, _trainer: Trainer) -> None:
+    """Lose all hosts and trainer nodes at once."""
+    _lose(fleet, fleet.machines[1:])
+
+
+def reboot(fleet: Fleet, _trainer: Trainer) -> None:
+    """Cut the power. A host, or a head with the whole model, must get its committed version back without peers."""
+    world, machine = fleet.world, fleet.anyone()
+    faults.power_cut(fleet, machine)
+    if (version := _copies(fleet).get(machine)) and world.chance(0.6):
+        world.network.isolated, machine.disk.capacity_bytes = [machine.host], machine.capacity_bytes
+        fleet.start(machine)
+        experiments.expect(fleet, machine, version, "promise", "it had committed that before the power cut")
+        world.count("checked: a node keeps its version without peers")
+
+
+def _copies(fleet: Fleet) -> dict[Machine, int]:
+    """Return the versions that machines have committed. The head of a sharded stream keeps none."""
+    is_whole = fleet.world.scenario.kind is Kind.SINGLE
+    return {each: version for each, version in fleet.history.committed.items() if is_whole or each.role is Role.HOST}
 
 
 def _leave(fleet: Fleet, machine: Machine) -> None:
@@ -181,9 +208,8 @@ def _lose(fleet: Fleet, lost: list[Machine]) -> None:
         world.count(f"{machine.role} is lost", machine)
         fleet.remove(machine)
     history.owed = 0
-    for machine, version in history.committed.items():
-        if machine.role is Role.HOST or world.scenario.kind is Kind.SINGLE:
-            history.owe(version, f"{machine} has committed it")
+    for machine, version in _copies(fleet).items():
+        history.owe(version, f"{machine} has committed it")
     if durability is not None:
         world.note("**", f"the head had reported {durability}")
         if len(lost) == 1:
@@ -194,6 +220,7 @@ def _lose(fleet: Fleet, lost: list[Machine]) -> None:
 
 
 INTERRUPTIBLE: Final[dict[Operation, int]] = {
+    publish: 0,  # each story sets this
     publish_too_early: 3,
     roll_back: 2,
     pin: 3,
@@ -204,5 +231,8 @@ INTERRUPTIBLE: Final[dict[Operation, int]] = {
     back_up: 1,
     idle: 1,
 }
-"""The operations inside which a fault may strike, as in `publish`, with their relative frequencies."""
-OPERATIONS: Final[dict[Operation, int]] = INTERRUPTIBLE | {leave: 1, lose_one: 1, lose_head: 1, shrink: 1}
+"""The operations inside which a fault may strike, with their relative frequencies."""
+OPERATIONS: Final[dict[Operation, int]] = INTERRUPTIBLE | {reboot: 2, leave: 1, lose_one: 2, lose_head: 1}
+ENDINGS: Final = (all_leave, lose_hosts, lose_all_but_head)
+"""The ways in which a fleet shrinks to its head."""
+HARMLESS: Final = (publish, roll_back, pin, pull, join, requeue, back_up, idle)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import signal
 import threading
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -11,11 +12,11 @@ from typing import Final
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import DaemonError
-from patchswarm.storage.errors import NoSpaceError
 
 from .scheduler import Host, Process
 from .world import World
 
+_FULL_DISK: Final = re.compile("no space|is full", re.IGNORECASE)
 SCRIPT: Final = "training script"
 
 
@@ -35,7 +36,8 @@ def command(world: World, host: Host, arguments: Sequence[object], environment: 
             process.code = int(error.exit)
         if error is not None and process.code:
             world.note(host.name, f"{name} exits with {process.code}: {error}")
-            if not (isinstance(error, DaemonError | NoSpaceError | OSError) or hasattr(error, "exit_code")):
+            is_refusal = name != "daemon" and (isinstance(error, DaemonError) or hasattr(error, "exit_code"))
+            if not (is_refusal or _FULL_DISK.search(str(error))):
                 world.crash("crash", f"{name} on {host.name}", error)
 
     process = world.spawn(host, name, run, **environment)

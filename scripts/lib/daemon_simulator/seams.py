@@ -17,7 +17,7 @@ import typing
 from collections import defaultdict
 from collections.abc import Callable, Iterator, MutableMapping
 from concurrent.futures import Future
-from functools import cache, partial, reduce
+from functools import cache, lru_cache, partial, reduce
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any, Final, NoReturn
@@ -33,6 +33,7 @@ from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.runtime.compiler import all_variants
 from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire import signatures
 
 from . import programs, system, tls
 from .bucket import Store
@@ -76,6 +77,7 @@ def load() -> None:
     # Evaluating the configuration's annotations would be most of a daemon's start.
     _replace(typing, "get_type_hints", cache(typing.get_type_hints))
     _replace(msgspec.structs, "fields", _by_class(msgspec.structs.fields))
+    _replace(signatures, "verify", lru_cache(256)(signatures.verify))  # every node checks the same records
     schema.Config.parse(schema.render({}), Home.at(root))
 
 

@@ -4,56 +4,79 @@ from __future__ import annotations
 
 import contextlib
 import gc
-from typing import Final, TypeVar
+from random import Random
+from typing import Final, NamedTuple, TypeVar
 
 from . import experiments, faults, operations
 from .fleet import Fleet
-from .machine import Machine
+from .scenario import Kind, Scenario
 from .trainer import Trainer
-from .world import World
 
 T = TypeVar("T")
 _BUDGETS: Final = (1500, 2500, 2500, 6000)
 """Thread switches after which no random operation begins. A small fleet thus gets a longer story."""
 
 
+class Step(NamedTuple):
+    """An operation, and the faults that strike before and inside it."""
+
+    operation: operations.Operation
+    before: faults.Fault | None = None
+    inside: faults.Fault | None = None
+    is_optional: bool = False
+
+
+def plot(seed: int) -> list[Step]:
+    """Return a seed's steps. They do not depend on what the daemons do, so a test can look for seeds that fit."""
+    random, scenario = Random(f"plot {seed}"), Scenario.of(seed)  # noqa: S311
+    usual = {each: weight for each, weight in operations.OPERATIONS.items() if random.random() < 0.5}
+    troubles = {each: weight for each, weight in faults.FAULTS.items() if random.random() < 0.3 + weight / 10}
+    if scenario.kind is not Kind.TOKEN:
+        usual.pop(operations.requeue, None)
+    if not scenario.has_mirror:
+        troubles.pop(faults.mirror_outage, None)
+    usual[operations.publish] = 2 + sum(usual.values()) // 2
+
+    def draw(weights: dict[T, int]) -> T:
+        return random.choices(list(weights), list(weights.values()))[0]
+
+    def step(operation: operations.Operation, chance: float, *, is_optional: bool = False) -> Step:
+        before, inside = (draw(troubles) if troubles and random.random() < p else None for p in (chance / 3, chance))
+        return Step(operation, before, inside if operation in operations.INTERRUPTIBLE else None, is_optional)
+
+    chance = random.choice((0.15, 0.4, 0.7))
+    steps = [Step(operations.back_up)] * (random.random() < 0.6) + [Step(operations.join)] * scenario.hosts
+    steps.append(step(operations.publish, 0.15))
+    steps += [step(draw(usual), chance, is_optional=True) for _ in range(random.randint(1, 12))]
+    if random.random() < 0.5:
+        steps.append(step(random.choice(operations.ENDINGS), chance))
+        if operations.pin in usual and random.random() < 0.7:
+            steps.append(step(operations.roll_back, chance))
+    elif random.random() < 0.5:  # a later publish would hide what a fault inside this one has lost
+        steps.append(step(operations.publish, 1))
+    return steps + [Step(operations.reboot)] * (random.random() < 0.5)
+
+
 def tell(fleet: Fleet) -> None:
     """Run to the end, unless a rule is broken."""
     world, trainer = fleet.world, Trainer(fleet)
     world.count(f"trainer: {world.scenario.kind}")
-    usual = {each: weight for each, weight in operations.OPERATIONS.items() if world.chance(0.5)}
-    usual[operations.publish] = 2 + sum(usual.values()) // 2
-    troubles = {each: weight for each, weight in faults.FAULTS.items() if world.chance(0.3 + weight / 10)}
-    if world.chance(0.6):
-        fleet.back_up()
-    for _ in range(world.scenario.hosts):
-        fleet.join()
-
-    def act(operation: operations.Operation, fault_chance: float) -> None:
+    budget = world.random.choice(_BUDGETS)
+    for step in plot(world.outcome.seed):
+        if step.is_optional and budget < 0:
+            continue
+        began = world.scheduler.switches
+        fleet.is_untroubled &= step.operation in operations.HARMLESS and not (step.before or step.inside)
         _recover(fleet)
-        with contextlib.ExitStack() as stack:
-            if troubles and world.chance(fault_chance / 3):
-                _draw(world, troubles)(fleet, _victim(fleet))
-            if troubles and operation in (operations.publish, *operations.INTERRUPTIBLE) and world.chance(fault_chance):
-                stack.enter_context(faults.during(fleet, _draw(world, troubles), _victim(fleet)))
-            operation(fleet, trainer)
+        if step.before:
+            step.before(fleet, fleet.anyone())
+        with faults.during(fleet, step.inside, fleet.anyone()) if step.inside else contextlib.nullcontext():
+            step.operation(fleet, trainer)
         world.scheduler.sleep(world.random.choice((0, 0.1, 1.5)))
         for machine in (fleet.head, *fleet.hosts):
             fleet.history.observe(machine)
         gc.collect(0)
-
-    act(operations.publish, 0.15)
-    fault_chance = world.random.choice((0.15, 0.4, 0.7))
-    budget = world.scheduler.switches + world.random.choice(_BUDGETS)
-    for _ in range(world.random.randint(2, 14)):
-        if world.scheduler.switches < budget:
-            act(_draw(world, usual), fault_chance)
-    if world.chance(0.5):
-        act(operations.shrink, 0)
-        if fleet.history.pins and world.chance(0.7):
-            act(operations.roll_back, fault_chance)
-    if world.chance(0.5):
-        faults.power_cut(fleet, _victim(fleet))
+        budget -= step.is_optional * (world.scheduler.switches - began)
     _conclude(fleet, trainer)
 
 
@@ -64,7 +87,9 @@ def _conclude(fleet: Fleet, trainer: Trainer) -> None:
     if fleet.world.scenario.has_mirror:
         if not fleet.backups:
             fleet.back_up()
-        experiments.check_mirror(fleet)
+        experiments.check_mirror(fleet, trainer)
+    elif fleet.world.scenario.kind is Kind.SINGLE and fleet.world.chance(0.4):
+        experiments.check_repair(fleet, trainer)
 
 
 def _recover(fleet: Fleet) -> None:
@@ -79,11 +104,3 @@ def _recover(fleet: Fleet) -> None:
             machine.disk.capacity_bytes = machine.capacity_bytes
         if world.chance(0.5 if machine in fleet.hosts else 0.9):
             fleet.start(machine)
-
-
-def _draw(world: World, weights: dict[T, int]) -> T:
-    return world.random.choices(list(weights), list(weights.values()))[0]
-
-
-def _victim(fleet: Fleet) -> Machine:
-    return fleet.world.random.choice([fleet.head, *fleet.machines])
