@@ -17,6 +17,7 @@ import structlog
 
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
+from ...protocol.gossip.window import Order
 from ...protocol.ids import short
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
 from ...protocol.wire.encryption import index_entries
@@ -190,18 +191,18 @@ class Node:
         self.driver.peers.blocks.read, self.driver.peers.ranges.fill = relay, relay.fill
         room = Reservations(space, chunks, self._slots_of)
         self.driver.swarm.downloader.planner.room = room.ask
+        self.driver.swarm.expiry.committed = self._committed
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
-        self._mirroring = None
-        if config.mirror.url:
-            self._mirroring = MirrorService(
-                config.mirror,
-                context,
-                self._key,
-                follows=self.driver.swarm.follows,
-                owns=self.publisher.owns,
-                report=self._report,
-            )
+        self._mirroring = MirrorService(
+            config.mirror,
+            context,
+            self._key,
+            follows=self.driver.swarm.follows,
+            owns=self.publisher.owns,
+            report=self._report,
+            replica=self.replicas.get,
+        )
         metrics = Metrics(self.driver, self.replicas)
 
         def observe(stream: str, event: TimelineEvent, since_s: float) -> None:
@@ -241,7 +242,7 @@ class Node:
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
-        self._trainer.may_use_ram = may_use_ram
+        self._trainer.may_use_ram, self._trainer.upkeep = may_use_ram, self._chores
         retention.unsigned = self._trainer.pending_chunks
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
         remote_head = None
@@ -292,8 +293,7 @@ class Node:
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
                 self._tasks.create_task(self._remote_trainers.run())
-            if self._mirroring is not None:
-                self._tasks.create_task(self._mirroring.run())
+            self._tasks.create_task(self._mirroring.run())
             gateway, stop_gateway = None, asyncio.Event()
             if self.config.gateway.listen:
                 settings = configured(self.config.gateway, local.socket)
@@ -319,6 +319,7 @@ class Node:
         self.config = config
         self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)
+        self._mirroring.config = config.mirror
         for upkeep in self.upkeeps.values():
             upkeep.set_pace(every_s=config.storage.verify_every_s, share=config.storage.upkeep_share)
 
@@ -424,7 +425,7 @@ class Node:
         """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
         retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
-        return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._gateway_problems()
+        return self._mirroring.problems() + bases + self._gateway_problems()
 
     def _take(self, effect: LocalEffect) -> None:
         """Handle an effect of the swarm that concerns this host."""
@@ -495,6 +496,13 @@ class Node:
             self.unusable[stream] = str(error)
             if cause != str(error):
                 _log.error("stream cannot be followed", stream=stream, reason=str(error))
+
+    def _committed(self, stream: str) -> tuple[Order, Order] | None:
+        """Return the first and last version whose records this node needs to make the one that it has committed."""
+        if (replica := self.replicas.get(stream)) is None:  # its slots cannot be read, so any may be needed
+            return (0, 0), (self.driver.swarm.gossip.next_epoch(stream), 0)
+        base, mark = replica.pending.base(), replica.slots.mark.saved
+        return None if base is None else (base.order, max(base.order, mark[:2] if mark else base.order))
 
     def _slots_of(self, stream: str) -> StreamSlots | None:
         return self.replicas[stream].slots if stream in self.replicas else None
