@@ -23,6 +23,7 @@ from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
 from ....protocol.swarm.holdings import Holdings, Order
+from ....protocol.swarm.record_expiry import chain_start
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
@@ -322,6 +323,8 @@ class Retention:
             pinned |= view.needed_by_joiners(stream)
             if bases := registered_bases(known):
                 pinned |= entry_routes([*strong, *bases.values()], head)
+            start = chain_start(strong, head)  # an older chain may be cheaper, but its records expire first
+            pinned |= {each.attempt for each in strong if each.order == start and not each.source}
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
         if is_origin and gone:
             needed = rollback_chains(known, strong, gone, limits)
@@ -350,8 +353,18 @@ class Retention:
             held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
             held |= {each.source for each in here if each.kind is Route.STEP and each.attempt not in doomed}
             held |= {each.target for each in known if each.order in described}
-            earlier = self._described.get(stream, set()) - {each.attempt for each in here} - pinned
+            earlier = self._described.get(stream, set()) | self._unfetched(stream, known, gone)
+            earlier -= {each.attempt for each in here} | pinned
             await finish(self._remove(stream, gone + [each for each in known if each.attempt in earlier], held))
+
+    def _unfetched(self, stream: str, known: Sequence[Transition], gone: Sequence[Transition]) -> set[bytes]:
+        """Return the publish IDs of the patches that have only metadata here, and are no newer than a deleted step."""
+        if self._is_origin(known) or uncounted(self._driver, stream):  # peers count on an origin's metadata
+            return set()
+        view, last = self._driver.view, max((each.order for each in gone if each.kind is Route.STEP), default=(0, 0))
+        old = (each for each in view.with_metadata(stream) if each.order <= last and size_of(each))
+        wanted = {each.attempt for each in self._driver.swarm.downloader.planner.wanted_metadata()}
+        return {each.attempt for each in old if not view.has_chunks(each)} - wanted
 
     async def _remove(self, stream: str, gone: list[Transition], held: set[bytes]) -> None:
         """Delete patches, except the metadata that only they have of the versions in `held`."""

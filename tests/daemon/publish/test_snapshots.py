@@ -44,6 +44,7 @@ async def published(head, root, steps):
 
 def way_from(head, base, made):
     known = [each for each in head.driver.swarm.gossip.routes(STREAM) if each.kind is not Route.FULL]
+    known = [each for each in known if each.version > made.slot.version - WINDOW]
     return snapshot_policy.plan_route(frozenset((base,)), made.slot.manifest, known, lambda _: 1)
 
 
@@ -55,6 +56,7 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(ro
         for steps in range(1, 3 * WINDOW):
             made = await published(head, root, steps)
             await until(partial(way_from, head, registered.slot.manifest, made))
+        await until(lambda: not head.driver.swarm.gossip.expired(STREAM))
         assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, (
             "the base's own manifest is forgotten"
         )

@@ -129,3 +129,17 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
         again.node._trainer._baseline(STREAM).pending = State(bytes(16), chunks=[own])
         await again.node._chores._retention.sweep(at_once=True)
         assert again.store.names() == [own]
+
+
+async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
+    async with head_of(root) as head, member_of(head, root, retain_versions=2) as host:
+        for steps in range(5):
+            await host.committed(STREAM, (await published(head, root, steps)).slot.version)
+            if steps == 1:
+                step = host.driver.swarm.gossip.routes(STREAM)[-1]
+                await until(lambda: not host.node.replicas[STREAM].schedule.needed())
+                for name, _ in host.driver.swarm.downloader.inventory.patches[step.attempt].chunks.values():
+                    host.store.remove(name)
+                host.driver.forget_chunks(step.attempt)
+        await until(lambda: not host.store.has(step.parts[0].index.chunks[0][0]), 5)
+        assert [each.version for each in host.driver.view.complete(STREAM)] == [4, 5]

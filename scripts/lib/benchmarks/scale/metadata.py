@@ -200,7 +200,7 @@ def _history(cluster: Cluster, head: Head, versions: int) -> float:
     """Return live allocations after the last version, over those when the gossip window has just filled."""
     allocations = []
     for version in range(1, versions + 1):
-        head.publish([1 << 20] * HISTORY_CHUNKS, blocks=1)
+        head.publish([1 << 20] * HISTORY_CHUNKS, blocks=1, snapshot=version % (WINDOW // 2) == 0)
         cluster.run_for(1)
         if len(head.patches) > RETAINED:
             old = head.patches.popleft()
