@@ -127,9 +127,12 @@ class StreamContents:
     async def delete_unnamed(self, grace_s: float) -> None:
         """Delete the chunks that no table has named for `grace_s`."""
         now_s = time.monotonic()
-        if not (names := [name for name, since_s in self.unnamed.items() if now_s - since_s >= grace_s]):
-            return
-        self._deleting = frozenset(names)
+        if names := [name for name, since_s in self.unnamed.items() if now_s - since_s >= grace_s]:
+            await self.delete(names)
+
+    async def delete(self, names: list[bytes]) -> None:
+        """Delete chunks that no table names."""
+        self._deleting |= frozenset(names)
         try:
             for name in names:
                 self.sizes.pop(name, None)
@@ -137,7 +140,7 @@ class StreamContents:
             for name in names:
                 self.unnamed.pop(name, None)
         finally:
-            self._deleting = frozenset()
+            self._deleting -= frozenset(names)
 
     async def _chunks(self, patch: Transition) -> Mapping[int, Entry] | None:
         state = self._context.driver.swarm.downloader.inventory.patches.get(patch.attempt)

@@ -167,7 +167,7 @@ class _Session:
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
             self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
-        self._owned = lambda: list(filter(owns, context.driver.swarm.gossip.streams))
+        self._owned: Callable[[], list[str]] = lambda: list(filter(owns, context.driver.swarm.gossip.streams))
         self._failures: dict[str, str] = {}
 
     def problems(self) -> list[str]:

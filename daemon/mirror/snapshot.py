@@ -60,7 +60,11 @@ async def upload_snapshot(
         own, attempt = OpeningPart(driver.node, secrets.token_bytes(32), 0, layout), secrets.token_bytes(16)
         opening = Opening(original.stream, *original.order, b"", attempt, version.layout.size, (own,), ())
         encoder = WindowEncoder(context, reader.window_blocks, keep)
-        await encoder.encode(opening, None, version, drain=lambda: together(upload() for _ in range(_UPLOADS)))
+        try:
+            await encoder.encode(opening, None, version, drain=lambda: together(upload() for _ in range(_UPLOADS)))
+        except Exception:  # a mirror without a chain deletes nothing by itself, and each retry would add to it
+            await contents.delete([name for name, _ in (*layout.chunks, *digests.chunks, *encoder.chunks)])
+            raise
     index = await asyncio.to_thread(lambda: keep_blob(b"".join(INDEX_ENTRY.pack(*each) for each in encoder.chunks)))
     await upload()
     size_bytes = sum(size for _, size in encoder.chunks)

@@ -32,12 +32,14 @@ from patchswarm.daemon.mirror import bucket, parts, transfer, writer
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import restore_guard
+from patchswarm.daemon.publish.window_encoder import WindowEncoder
 from patchswarm.daemon.sharded import assembly
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.transport.messages import Begin, Granted
 from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
+from patchswarm.storage.errors import NotRetainedError
 
 # ruff: noqa: F811
 
@@ -218,7 +220,16 @@ async def test_the_mirror_keeps_a_snapshot_that_the_head_has_deleted(root, loss)
         await loss.check_new_host(head, 3, 2)
 
 
-async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root, loss, monkeypatch):
+async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root, place, loss, monkeypatch):
+    counts, encode = [], WindowEncoder.encode
+
+    async def fail_once(*arguments, **options):
+        counts.append(len(place.chunks))
+        await encode(*arguments, **options)
+        if len(counts) == 1:
+            raise NotRetainedError("the last copy has gone")
+
+    monkeypatch.setattr(WindowEncoder, "encode", fail_once)
     monkeypatch.setattr(writer, "STUCK_S", 0.1)
     async with Single(loss.home, Config.load(loss.home)).running() as head:
         await published(head, root, 0)
@@ -229,6 +240,7 @@ async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root
         head.driver.rescan(STREAM)
         head.node.reconfigure(loss.head[1])
         await mirrored_up_to(head, 2)
+        assert counts == [counts[0]] * 2, "the failed attempt leaves no chunk"
         await mirrored_up_to(head, await published(head, root, 2))
         await loss.check_new_host(head, 3, 2)
 
