@@ -57,6 +57,8 @@ class BaselinePlacement:
         self._upkeep = upkeep
         self._is_on_disk = not Files().is_in_memory(replica.slots.directory.parent)
         self._told: str | None = None
+        self.underestimated = False
+        """Whether the last snapshot ran out of the room that its predecessor suggested."""
         self.gave_up_chain = False
         """Whether the chain was deleted for room, and has not been replaced."""
 
@@ -158,12 +160,12 @@ class BaselinePlacement:
         recipe, is_short = await self.chain(current), await self.is_short(current)
         patches = recipe.chain if recipe else ()
         is_gain = not is_short or sum(size_of(each) for each in patches if each.kind is Route.STEP) >= slack_bytes
-        if is_gain if recipe else not self._is_on_disk:
-            likely_bytes = size_bytes
-            if self._is_volatile and patches and not patches[0].source:
-                likely_bytes = min(size_of(patches[0]) + slack_bytes, size_bytes)
-            if (free_bytes := await self._free(size_bytes)) >= likely_bytes:
-                return min(free_bytes, size_bytes)
+        routes = self._context.driver.swarm.gossip.routes(current.stream)
+        last = max((each for each in routes if each.kind is Route.FULL), key=lambda each: each.order, default=None)
+        if last and not self.underestimated:
+            size_bytes = min(size_of(last) + slack_bytes, size_bytes)
+        if (is_gain if recipe else not self._is_on_disk) and await self._free(size_bytes) >= size_bytes:
+            return size_bytes
         async with self._replica.exclusive():
             if self._replica.current() is None or self._slots.mark.is_above(current.order):
                 raise SlotsBusyError(f"version {current.version} of {current.stream} was replaced meanwhile")
@@ -183,6 +185,14 @@ class BaselinePlacement:
             return None
         left_bytes = await self._free(0) - current.layout.size
         return left_bytes if left_bytes >= 0 else None
+
+    async def takes_snapshot(self, size_bytes: int) -> bool:
+        """Return whether a version of this size, whose step lacks room, fits as a snapshot and then as the baseline."""
+        slots, current = self._slots, self._replica.current()
+        if current is None or not size_bytes <= await self._free(0) < 2 * size_bytes:
+            return False
+        is_free = not slots.leases.count() and size_bytes <= (1 + JOURNAL_SHARE) * current.layout.size
+        return slots.folder.is_in_ram or (self._is_on_disk and is_free)
 
     async def relieve(self, size_bytes: int) -> bool:
         """Free more room after a version of this size has lacked it, and return whether that gained any."""

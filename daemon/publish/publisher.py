@@ -108,9 +108,9 @@ class Publisher:
                 self._begin_stream(stream, key)
                 replica, snapshots = self._replica(stream), self._snapshots(stream)
 
-                async def attempt(*, may_repair: bool, as_snapshot: bool) -> Published:
+                async def attempt(*, may_repair: bool, as_snapshot: bool, has_made_room: bool) -> Published:
                     await replica.gate.verified()
-                    if self._before_publish is not None:
+                    if self._before_publish is not None and not has_made_room:  # it might fill that room again
                         await self._before_publish(stream)
                     async with replica.building_lock:
                         if snapshots is not None:
@@ -132,6 +132,7 @@ class Publisher:
                             sums,
                             may_repair=may_repair,
                             max_patch_bytes=await snapshots.baseline.patch_limit() if snapshots and parent else None,
+                            replaces=replica.current() if as_snapshot and not replica.slots.folder.is_in_ram else None,
                         )
                         making = VersionEncoder(
                             self._context, draft, replica, key, progress, partial(self._make_way, stream)
@@ -156,7 +157,9 @@ class Publisher:
         while True:
             try:
                 with named(self._context.store.root.parent):
-                    made = await attempt(may_repair=may_repair, as_snapshot=as_snapshot)
+                    made = await attempt(
+                        may_repair=may_repair, as_snapshot=as_snapshot, has_made_room=tries < _ROOM_TRIES
+                    )
             except RepairFirstError as error:
                 assert replica.repair_with is not None
                 await self._make_way(replica.stream)
@@ -168,7 +171,7 @@ class Publisher:
                 tries -= 1
                 if tries >= 0 and (await snapshots.wait() or await snapshots.baseline.relieve(size_bytes)):
                     continue
-                if as_snapshot or await snapshots.baseline.patch_limit() is None:
+                if as_snapshot or not await snapshots.baseline.takes_snapshot(size_bytes):
                     raise
                 as_snapshot = True
             else:

@@ -364,13 +364,15 @@ class Snapshots:
 
     async def _start_chain(self, anchor: Anchor, target: Slot, into: Transition | None) -> None:
         """Make a patch that takes the place of the old chain, even if that has to go first."""
+        most_bytes = 0
         try:
             most_bytes = await self.baseline.clear_for(target, self._most_bytes(anchor, target))
             await self._encode_anchor(anchor, target, into, most_bytes)
         except NoSpaceError as error:
             self._shortage = str(error)
+            self.baseline.underestimated |= most_bytes > 0
             raise
-        self._shortage = ""
+        self._shortage, self.baseline.underestimated = "", False
         await self.baseline.chain(target)  # the patch counts once the swarm has read its index
 
     async def _encode_anchor(self, anchor: Anchor, target: Slot, into: Transition | None, most_bytes: int) -> None:

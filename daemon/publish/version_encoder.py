@@ -42,6 +42,7 @@ from ...storage.errors import (
     NotRetainedError,
     SlotDamagedError,
     SlotsBusyError,
+    StorageError,
 )
 from ...storage.patch.damage import damage_in_blocks
 from ...storage.patch.diagnosis import explain_large_patch
@@ -104,6 +105,8 @@ class Draft:
     """Whether the publish may end with RepairFirstError."""
     max_patch_bytes: int | None = None
     """A larger patch ends the publish with NoSpaceError."""
+    replaces: Slot | None = None
+    """The slot that a snapshot replaces once it is signed, because the disk has no room for two and the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +175,7 @@ class VersionEncoder:
                 f"a first version of {self._size} bytes is over the limit of {MAX_SNAPSHOT_BYTES >> 40} TiB: "
                 "copy it to the hosts and publish it with --base"
             )
+        building: SlotWriter | None
         try:
             self._layout = await asyncio.to_thread(self._layout_ref)
             if register_only:
@@ -215,10 +219,10 @@ class VersionEncoder:
             raise
         return building, found
 
-    async def _encode(self) -> tuple[SlotWriter, DiffResult]:
+    async def _encode(self) -> tuple[SlotWriter | None, DiffResult]:
         """Run the pass in threads while pages of what it made go out."""
         draft = self._draft
-        parent, building = await self._begin(draft.parent)
+        parent, building = (None, None) if draft.replaces else await self._begin(draft.parent)
         try:
             opening = self._opening()
             if self._draft.streamed:
@@ -228,7 +232,7 @@ class VersionEncoder:
             sealer = ChunkSealer(opening, 0)
             with contextlib.ExitStack() as stack:
                 if parent is not None and draft.parent is not None:
-                    if building.keep_old:
+                    if building and building.keep_old:
                         parent = replace(parent, files=OverwrittenParent(draft.parent.layout, building.mapped))
                     else:
                         parent = replace(parent, files=stack.enter_context(self._replica.slots.hold(draft.parent)))
@@ -251,8 +255,7 @@ class VersionEncoder:
                 finally:
                     pages.close()
             await self._prefer_repair(found.distrusted)
-            if draft.max_patch_bytes is not None and sum(made.size for made in found.chunks) > draft.max_patch_bytes:
-                raise NoSpaceError("the step would leave the disk no room to rebuild the baseline after a reboot")
+            self._check_size(found)
             if not self._draft.streamed:
                 self._announce(opening)
             pages.flush()
@@ -265,13 +268,14 @@ class VersionEncoder:
                     found.distrusted_blocks,
                 )
         except BaseException as error:
-            await finish(asyncio.to_thread(building.abort))
+            if building:
+                await finish(asyncio.to_thread(building.abort))
             _log.warning("publish aborted", stream=draft.stream, version=draft.version, reason=str(error))
             raise
         if found.distrusted and draft.parent is not None:
             damage = damage_in_blocks(draft.parent.layout, found.distrusted)
             _log.error("blocks of the parent were damaged and sent in full", blocks=found.distrusted_blocks)
-            if building.keep_old:
+            if building and building.keep_old:
                 building.note_mismatch(damage)
             else:
                 self._replica.slots.auditor.suspect(
@@ -280,6 +284,11 @@ class VersionEncoder:
         if found.mended_jobs:
             _log.error("the standby slot was damaged and restored from the parent", runs=found.mended_jobs)
         return building, found
+
+    def _check_size(self, found: DiffResult) -> None:
+        limit_bytes = self._draft.max_patch_bytes
+        if limit_bytes is not None and sum(made.size for made in found.chunks) > limit_bytes:
+            raise NoSpaceError("the step would leave the disk no room to rebuild the baseline after a reboot")
 
     async def _prefer_repair(self, bad: list[int]) -> None:
         """Raise RepairFirstError if the right bytes of these blocks of the parent can be had."""
@@ -381,26 +390,48 @@ class VersionEncoder:
 
     # -- finishing ------------------------------------------------------------------------------------------
 
-    async def _finish(self, building: SlotWriter, found: DiffResult, *, register_only: bool) -> tuple[Slot, Transition]:
+    async def _finish(
+        self, building: SlotWriter | None, found: DiffResult, *, register_only: bool
+    ) -> tuple[Slot, Transition]:
         """Commit, then announce: from here on the version exists."""
         began = time.perf_counter()
         draft = self._draft
 
-        def persist(objects: list[Signed]) -> Slot:
+        def persist(objects: list[Signed]) -> Slot | None:
             self._context.catalog.put_objects(objects)
+            if building is None:
+                return None
             return building.commit(draft.epoch, draft.version, transition.target, draft.label, proven=True)
 
         try:
             manifest, transition = await asyncio.to_thread(self._describe, found, register_only=register_only)
             slot = await self._announcer.commit(manifest, [transition], persist)
         except Exception:
-            await asyncio.to_thread(building.abort)
+            if building:
+                await asyncio.to_thread(building.abort)
             await self._give_up()
             raise
+        if slot is None:
+            return await self._replace_slot(manifest, transition), transition
         self._replica.versions.committed(slot)
         self._replica.schedule.update_standby((transition,))
         self._seconds["commit"] = time.perf_counter() - began
         return slot, transition
+
+    async def _replace_slot(self, manifest: Manifest, snapshot: Transition) -> Slot:
+        """Build the slot from the signed snapshot. The version exists even if that fails, and the replica retries."""
+        replica, draft, old = self._replica, self._draft, self._draft.replaces
+        assert old is not None
+        try:
+            await replica.give_way_to([snapshot], manifest.size)
+            slot = await asyncio.to_thread(replica.builder.rebuild, [snapshot], manifest, None)
+        except (StorageError, OSError) as error:
+            self._warnings.append(f"the head has no files of this version yet: {error}")
+            replica.versions.lost()
+            new = replace(old, epoch=draft.epoch, version=draft.version, manifest=snapshot.target, label=draft.label)
+            return replace(new, path=new.served_path, layout=draft.source.layout, proven=False)
+        replica.versions.committed(slot)
+        return slot
 
     def _describe(self, found: DiffResult, *, register_only: bool) -> tuple[Manifest, Transition]:
         """Store the metadata blobs, and return the version's manifest and patch record."""

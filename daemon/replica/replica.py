@@ -305,7 +305,7 @@ class Replica:
         is_postponed, event = False, "files rebuilt" if route[-1] in self.pending.steps else "committed"
         try:
             if self.rebuilds.lacks_space and not route[0].source:
-                await self._give_way_to(route, manifest.size)
+                await self.give_way_to(route, manifest.size)
             if len(route) == 1 and await self.deltas.stage(route[0], current):
                 self.versions.notify()
             rebuild = partial(self.builder.rebuild, route, manifest, self.base.source, rebuilt, self.deltas.staged)
@@ -336,8 +336,11 @@ class Replica:
         self.versions.committed(slot)
         self.rebuilds.built()
 
-    async def _give_way_to(self, route: Sequence[Transition], size_bytes: int) -> None:
-        """Sync a chain that needs no slot, and delete the outdated slot if the new one fits only in its place."""
+    async def give_way_to(self, route: Sequence[Transition], size_bytes: int) -> None:
+        """Sync a chain that needs no slot, and delete the outdated slot if the new one fits only in its place.
+
+        Hold the build lock.
+        """
         old = self.pending.base()
         if old is None or self.slots.mark.is_above(route[-1].order) or self.slots.leases.is_leased(old):
             return

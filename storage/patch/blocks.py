@@ -128,7 +128,7 @@ class BlockPass:
         )
         checks, edges = np.zeros((count, CHECK_BYTES), np.uint8), np.zeros((count, 2 * STRADDLE), np.uint8)
         self.sums, modes, partial = None, np.empty(0, np.int8), np.empty(0, np.uint64)
-        if building is not None:  # without one, the version has been published with its sums
+        if building is not None or not (parent or isinstance(source, HeldSlot)):  # a published version has its sums
             old_layout, old_sums = (parent.files.layout, parent.sums) if parent else (None, b"")
             self.sums = RunningSums(source.layout, old_layout, old_sums, match)
             modes, partial = self.sums.modes, self.sums.partial

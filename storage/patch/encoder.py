@@ -88,7 +88,7 @@ class DiffResult:
     file_bytes: Counter[int] = field(default_factory=Counter)
     """Approximate patch bytes by file number."""
     sums: bytes = b""
-    """The element sums of the new version, if the pass wrote it to a slot."""
+    """The element sums of the new version, unless it was published before."""
     distrusted: list[int] = field(default_factory=list)
     """The numbers of the `distrusted_blocks`."""
 
@@ -166,8 +166,9 @@ class PatchEncoder:
         self._source.check_unchanged()
         result, shared = self._result, self._pass.shared
         result.digests, result.checks = bytearray(shared.digests.tobytes()), bytearray(shared.checks.tobytes())
-        if self._pass.sums is not None and self._building is not None:
-            result.sums = self._pass.sums.finish(self._building.mapped, shared.digests, self._threads)
+        if self._pass.sums is not None:
+            files = self._building.mapped if self._building else None
+            result.sums = self._pass.sums.finish(files, shared.digests, self._threads)
         result.elements = self._pass.elements
         result.distrusted_blocks = self._pass.broken_blocks
         result.distrusted = (shared.states == DAMAGED).nonzero()[0].tolist()

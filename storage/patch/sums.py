@@ -79,13 +79,14 @@ class RunningSums:
         np.copyto(self.modes, FROM_PARENT, where=usable)
         np.copyto(self._start, old, where=usable)
 
-    def finish(self, files: MappedFiles, digests: NDArray[np.uint8], threads: int) -> bytes:
+    def finish(self, files: MappedFiles | None, digests: NDArray[np.uint8], threads: int) -> bytes:
         """Return the table after the pass, which wrote `files` and found their `digests` (blocks, 32).
 
         Tensors with a damaged block in the parent are summed from `files`. Raises SlotDamagedError if they differ.
         """
         sums = self._start + self._regions.add_up(self.partial)
         if (lost := self.modes == LOST).any():
+            assert files is not None  # only a pass without a parent has none
             blocks, numbers = self._regions.pieces(lost)
             hashed = np.unique(blocks)
             found, whole = _read(files, hashed, blocks, numbers, threads)

@@ -26,6 +26,7 @@ from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.patch.sums import digests_and_sums
 from patchswarm.storage.space import DISK_SHARE, Space
 
 STREAM = "qwen"
@@ -62,6 +63,20 @@ class Rig:
 
     def cut(self, seed=0):
         return self.version, self.disk.capture(Random(seed), lose_all=not seed)
+
+    @contextlib.contextmanager
+    def cutting(self, operations):
+        """Collect what a power cut would leave after every so many operations."""
+
+        def capture(_what):
+            with contextlib.suppress(FileNotFoundError):  # another thread has changed the disk meanwhile
+                cuts.append(self.cut(len(cuts) % 3 and len(cuts)))
+            self.disk.after(operations, capture)
+
+        cuts = []
+        self.disk.after(0, capture)
+        yield cuts
+        self.disk.after(0, None)
 
     async def survives(self, cut):
         """Boot from what a power cut left, and require the acknowledged version and one more step."""
@@ -131,22 +146,16 @@ async def test_a_head_publishes_more_than_its_disk_holds_and_a_new_host_joins(ri
 @pytest.mark.extended
 @pytest.mark.parametrize(("place", "share"), [("disk", DISK_SHARE), ("ram", DISK_SHARE), ("disk", 1.6)])
 async def test_a_power_cut_while_the_chain_is_replaced_or_missing_loses_nothing(rig, place, share):
-    rig.place, cuts = place, []
-
-    def capture(_what):
-        with contextlib.suppress(FileNotFoundError):  # another thread has changed the disk meanwhile
-            cuts.append(rig.cut(len(cuts) % 3 and len(cuts)))
-        rig.disk.after(50, capture)
-
+    rig.place = place
     async with rig.running():
         await rig.steps(3)
         rig.disk.capacity_bytes = int(share * SIZE)
-        rig.disk.after(0 if share > 2 else 200, capture)
-        await rig.steps(3)
-        while 1 in rig.starts():
-            await rig.steps()
         await rig.steps()
-        rig.disk.after(0, None)
+        with rig.cutting(50) as cuts:
+            await rig.steps(2)
+            while 1 in rig.starts():
+                await rig.steps()
+            await rig.steps()
     assert len(cuts) > 3
     for cut in cuts[-8:]:
         await rig.survives(cut)
@@ -224,6 +233,21 @@ async def test_a_large_step_gets_room_and_survives_a_reboot(rig, place):
         made = await rig.steps(fraction=0.5 if place == "ram" else 0.08)
         assert ("as a snapshot" in str(made.warnings)) == (place == "ram")
     await rig.survives(rig.cut())
+
+
+@pytest.mark.extended
+async def test_another_checkpoint_replaces_the_baseline_and_no_power_cut_takes_both(rig):
+    async with rig.running() as head:
+        await rig.steps(2)
+        rig.tensors = {name: tensor("BF16", each.shape, rig.random) for name, each in rig.tensors.items()}
+        with rig.cutting(45) as cuts:
+            made = await rig.steps(fraction=1)
+        assert files_of(made.slot.path) == rig.truth[3]
+        with head.node.replicas[STREAM].slots.hold(made.slot) as files:
+            assert made.sums == digests_and_sums(files, 1)[1]
+        await rig.steps()
+    for cut in [*cuts[-7:], rig.cut()]:
+        await rig.survives(cut)
 
 
 async def test_a_baseline_leaves_ram_when_its_chain_is_lost(rig):
