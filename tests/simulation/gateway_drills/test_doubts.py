@@ -211,7 +211,8 @@ async def test_a_verification_blames_the_side_that_is_wrong(run, wrong, clears_d
     await run.step(commit_s=0.5)
     running = await run.send(7)
     if wrong == "files":
-        run.spawn(run.host.daemons[1].damage(MODEL, 999))
+        for daemon in run.host.daemons:
+            run.spawn(daemon.damage(MODEL, 999))
     elif wrong == "engine":
         flip(run)
     _, answer = await run.call("/patchswarm/verify", {})
