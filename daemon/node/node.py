@@ -19,6 +19,7 @@ from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
 from ...protocol.gossip.window import Order
 from ...protocol.ids import short
+from ...protocol.sharding.bootstrap_chain import is_sharded
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
 from ...protocol.wire.encryption import index_entries
 from ...protocol.wire.layout import Layout
@@ -491,7 +492,10 @@ class Node:
         if not self.driver.swarm.follows(stream) or stream in self._lifecycle.freeing:
             return
         try:
-            self.replica(stream).head_moved()
+            replica = self.replica(stream)
+            if not (replica.on_demand or self.publisher.owns(stream)):  # a sharded stream's head has no copy
+                replica.slots.is_only_copy = replica.slots.is_only_copy or is_sharded(self.driver.swarm.gossip, stream)
+            replica.head_moved()
         except (StorageError, OSError) as error:  # its folder is not ours, or of a later format: others go on
             self.unusable[stream] = str(error)
             if cause != str(error):

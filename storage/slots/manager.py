@@ -107,6 +107,8 @@ class StreamSlots(SlotTable):
     @is_only_copy.setter
     def is_only_copy(self, value: bool) -> None:
         self._directories.is_only_copy = value
+        if value and (building := self._building):  # chunks are applied before their manifest arrives
+            building.durable = True
 
     def secure(self) -> None:
         """Set `is_only_copy`, and sync the newest slot. No version may begin meanwhile. Raises as `relocate` does."""
