@@ -84,11 +84,15 @@ class StreamContents:
     async def track(self, patch: Transition) -> Table | None:
         """Return a patch's table, or None if neither this node nor the mirror has its chunk index."""
         if patch.attempt not in self.tables and (chunks := await self._chunks(patch)) is not None:
-            table = self.tables[patch.attempt] = Table(patch, chunks)
-            for name in table.names():
-                self.unnamed.pop(name, None)
-            self.count(table)
+            self.add(Table(patch, chunks))
         return self.tables.get(patch.attempt)
+
+    def add(self, table: Table) -> None:
+        """Keep a patch's chunks from now on."""
+        self.tables[table.patch.attempt] = table
+        for name in table.names():
+            self.unnamed.pop(name, None)
+        self.count(table)
 
     def count(self, table: Table) -> None:
         """Find what the mirror lacks of a patch."""
@@ -108,7 +112,7 @@ class StreamContents:
 
     async def compare(self) -> tuple[int, int | None]:
         """List the mirror and correct what is known. Returns how many needed chunks vanished, and the index's size."""
-        expected, stale = dict(self.sizes), set(self.unnamed)
+        expected, stale = dict(self.sizes), {*self.unnamed, *self._deleting}
         found = await audit.list_contents(self._bucket, self._record)
         self.listed_s = time.monotonic()
         changed = [name for name, size in expected.items() if found.chunks.get(name) != size and name in self.sizes]

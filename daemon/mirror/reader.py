@@ -214,7 +214,8 @@ class Reader:
         if self._said.get(stream) != what:
             self._said[stream] = what
             _log.warning("mirror", stream=stream, what=what, **more)
-        if self._is_needed(stream):
+        # Peers lack chunks for a while in any long download, and a stream's error stays until its next commit.
+        if self._is_needed(stream) and not self._is_inherited:
             self._report(stream, what)
 
 

@@ -38,7 +38,7 @@ class RecoveryObjects:
 
     async def read(self) -> None:
         """Learn the streams, revocations and mirror records of all objects that this home's keys open."""
-        own = self._identity
+        own, damaged = self._identity, dict[bytes, str]()
         names = await self._bucket.sizes(recovery_folder(own.ca_public_key))
         for place in sorted(bytes.fromhex(name) for name in names if _PLACE.fullmatch(name)):
             try:
@@ -46,11 +46,14 @@ class RecoveryObjects:
                 if got and (found := open_recovery(got.data, place, filter(None, (own.node_key, own.ca_key)))):
                     self._stored[place] = found, len(got.data)
             except (ProtocolError, TooLongError) as error:
-                self._damaged[place] = f"{self._bucket.url}/{self._path(place)} is damaged: {error}"
+                damaged[place] = f"{self._bucket.url}/{self._path(place)} is damaged: {error}"
+        self._damaged = damaged
         self._driver.learn(sorted({each for found, _ in self._stored.values() for each in found.objects}))
         for stream, record in self._gossip.mirrors.items():
             if (stored := self._stored.get(record.place)) and (order := self._order(stream, stored[0].latest)):
-                self._driver.signed_before[stream] = max(order, self._driver.signed_before.get(stream, order))
+                known = self._gossip.head_header(stream)
+                if known is None or (known.epoch, known.version) < order:
+                    self._driver.signed_before[stream] = max(order, self._driver.signed_before.get(stream, order))
 
     def unreadable(self) -> list[str]:
         """Name the damaged objects that may hide a stream."""

@@ -24,7 +24,7 @@ from ..errors import BadInputError, DaemonError
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..runtime.threads import cancellable
-from .record import current_record, inherited_url, written_records
+from .record import current_record, inherited_url, signed_before, written_records
 
 RETRY_S: Final = 10.0
 TURN_S: Final = 0.5
@@ -61,6 +61,7 @@ class MirrorService:
         self._sessions: dict[str, _Session] = {}  # by URL
         self._unusable: dict[str, str] = {}  # by URL
         self._swarm.downloader.mirror_fallback.unread = self._unread
+        context.driver.signed_before |= signed_before(context.catalog)
 
     def url_of(self, stream: str) -> str:
         """Return the URL at which this node uses a stream's mirror, or ""."""

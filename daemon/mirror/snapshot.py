@@ -22,11 +22,14 @@ from ..publish.window_encoder import WindowEncoder
 from ..replica.building.patch_reader import read_sums
 from ..replica.version_reader import VersionReader
 from ..runtime.threads import together
-from .contents import StreamContents
+from .bucket import BucketError
+from .contents import StreamContents, Table
 
 _log: Final = structlog.get_logger(__name__)
 
 _UPLOADS: Final = 4
+_RETRIES_S: Final = (0.5, 5.0, 30.0)
+"""The pauses before a chunk is sent again. A terabyte takes 250,000 requests, and a failure would repeat them all."""
 
 
 async def upload_snapshot(
@@ -51,7 +54,7 @@ async def upload_snapshot(
         while waiting:
             name, data = waiting.popitem()
             await driver.peers.chunk_io.throttle_upload(len(data))
-            await contents.put(name, data)
+            await _put(contents, name, data)
 
     async with reader.reading(target) as version:
         original = await reader.patches.patch_to(target)
@@ -71,5 +74,14 @@ async def upload_snapshot(
     part = TransitionPart(own.node, own.key, 0, len(encoder.chunks), size_bytes, layout, digests, index)
     patch = replace(original, kind=Route.FULL, source=b"", attempt=attempt, parts=(part,))
     context.announce(Announcer(context, key).sign(patch))
-    await contents.track(patch)
+    contents.add(Table(patch, dict(enumerate(encoder.chunks))))
     _log.info("snapshot created in the mirror", stream=patch.stream, version=patch.version, size_bytes=size_bytes)
+
+
+async def _put(contents: StreamContents, name: bytes, data: bytes) -> bool:
+    for pause_s in _RETRIES_S:
+        try:
+            return await contents.put(name, data)
+        except BucketError:
+            await asyncio.sleep(pause_s)
+    return await contents.put(name, data)

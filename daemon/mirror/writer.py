@@ -28,7 +28,7 @@ from ..replica.replica import Replica
 from ..runtime.threads import finish
 from . import audit
 from .bucket import Bucket, BucketError
-from .record import current_record, store_written, written_records
+from .record import current_record, store_signed_before, store_written, written_records
 from .recovery import RecoveryObjects
 from .relay import MirrorRelay
 from .snapshot import upload_snapshot
@@ -107,6 +107,7 @@ class Writer:
         self._look = look
         self._recovery = RecoveryObjects(bucket, context.driver)
         self._has_recovered = False
+        self._recovered_s = 0.0
         self._relay = MirrorRelay(context.driver.swarm)
         self._places: dict[str, StreamMirror] = {}
         self._writes = _Retries("could not write to the mirror; will retry")
@@ -166,6 +167,8 @@ class Writer:
                 self._awaited[stream] = (latest.epoch, latest.version), time.monotonic()
             if place and place.recipe:
                 self._relay.check(stream, place.recipe.target)
+            if place and stream in self._driver.wants_snapshot and not self._needs_snapshot(stream, place):
+                self._driver.wants_snapshot.discard(stream)  # or every step would add one while the store is down
 
     def _why_behind(self, stream: str) -> str:
         place, (order, since_s) = self._places.get(stream), self._awaited[stream]
@@ -206,9 +209,9 @@ class Writer:
     async def _write(self, stream: str) -> None:
         self._writing = stream
         try:
-            if not self._has_recovered:
-                await self._recovery.read()
-                self._has_recovered = True
+            may_be_mended = self._recovery.unreadable() and time.monotonic() >= self._recovered_s + MAX_WAIT_S
+            if may_be_mended or not self._has_recovered:
+                await self._recover()
             if self._owns(stream) and not self._is_deleted(stream) and (place := await self._place(stream)):
                 await self._bring(stream, place)
         except BucketError:
@@ -218,6 +221,13 @@ class Writer:
             raise
         finally:
             self._writing = None
+
+    async def _recover(self) -> None:
+        """Read the recovery objects, and store their numbers: only the first publish after a restore waits for them."""
+        await self._recovery.read()
+        self._has_recovered = False
+        await finish(asyncio.to_thread(store_signed_before, self._context.catalog, dict(self._driver.signed_before)))
+        self._has_recovered, self._recovered_s = True, time.monotonic()
 
     async def _place(self, stream: str) -> StreamMirror | None:
         """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""
@@ -234,14 +244,20 @@ class Writer:
         record = current_record(self._context, self._key, stream, self._bucket.url)
         await self._recovery.write(record, None if place.record.key == record.key else place.record)
         await self._remember(stream, record)
+        if record.serial < self._gossip.members.revoked:
+            return  # a node that was revoked meanwhile has this key
         self._is_busy |= await place.update(record, BEACON_S)
         self._driver.wants_snapshot.discard(stream)
-        if self._out_of_reach(stream, place) and not self._has_fresh_snapshot(stream, place):
+        if self._needs_snapshot(stream, place):
             self._driver.wants_snapshot.add(stream)
+
+    def _needs_snapshot(self, stream: str, place: StreamMirror) -> bool:
+        return bool(self._out_of_reach(stream, place)) and not self._has_fresh_snapshot(stream, place)
 
     def _out_of_reach(self, stream: str, place: StreamMirror) -> bytes:
         """Return the manifest of a version that the fleet has, and that only a snapshot can bring into the mirror."""
-        recipe = Holdings.of(self._driver.swarm, stream).newest() if place.stuck_s >= STUCK_S else None
+        is_stuck = place.stuck_s >= STUCK_S and stream not in self._writes.errors
+        recipe = Holdings.of(self._driver.swarm, stream).newest() if is_stuck else None
         version = self._gossip.manifests.get(recipe.target) if recipe else None
         return recipe.target if recipe and version and (version.epoch, version.version) > place.newest else b""
 
@@ -302,10 +318,12 @@ class Writer:
         self._places.pop(stream, None)
         self._driver.mirror_holds(stream, frozenset())
         self._driver.wants_snapshot.discard(stream)
-        await self._recovery.write(record)
+        with contextlib.suppress(BucketError):  # a full store takes it only after the deletes
+            await self._recovery.write(record)
         await self._bucket.delete([list_path(record)])
         names = (await audit.list_contents(self._bucket, record)).chunks
         await self._bucket.delete(chunk_path(record, name) for name in names)
+        await self._recovery.write(record)
         await self._remember(stream, None)
         _log.info("deleted stream removed from the mirror", stream=stream, chunks=len(names))
 

@@ -812,6 +812,9 @@ async def test_an_inherited_mirror_that_is_out_of_reach_troubles_no_host(root, p
         shutil.rmtree(home.root / lost)
     async with Single(home, mirroring(config, "")).running() as host:
         await until(lambda: has_problem(host, lacks.removeprefix("the ")))
+        if lacks != "obstore":
+            await until(lambda: session(host).reader._said)
+        assert "mirror" not in str(host.node.service.status(STREAM).last_error)
 
 
 @pytest.mark.parametrize("url", ["", "http://127.0.0.1/x", "s3://key:secret@bucket", "s3://b?x=1", "ftp://x", "s3://["])

@@ -157,7 +157,7 @@ async def test_a_deleted_stream_does_not_come_back_with_a_backup(root, place, lo
             assert head.driver.swarm.gossip.next_epoch(STREAM) == 3
 
 
-async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_again(root, loss, monkeypatch):
+async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_again(root, place, loss, monkeypatch):
     await publish_more(loss.head, root, 0)
     with monkeypatch.context() as patched:
         refused = refuse_puts(patched, "/chunks/")
@@ -168,9 +168,11 @@ async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_ag
                 refused.clear()
     async with loss.restored() as head:
         assert whole(root, 0, await head.committed(STREAM, 1))
+        await restore_guard.wait_for_peers(head.driver.swarm, loss.home.root)  # as another stream's publish does
+    away = place.folder.rename(root / "away")
     async with Single(*loss.head).running() as head:
-        await mirrored_up_to(head, 1)
         assert await published(head, root, 2) == 3
+        away.rename(place.folder)
         await mirrored_up_to(head, 3)
         await loss.check_new_host(head, 3, 2)
 
@@ -181,17 +183,33 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
     await publish_more(loss.head, root, 0)
     if cause == "is damaged":
         (path,) = place.folder.glob("recovery/*/*")
-        path.write_bytes(path.read_bytes()[:-1])
+        intact = path.read_bytes()
+        path.write_bytes(intact[:-1])
     else:
         place.folder.rename(root / "away")
     async with loss.restored() as head, Single(*a_member(root, *loss.head, place)).running():
         await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
         with pytest.raises(RefusedError, match=cause):
             await published(head, root, 1)
-        if cause != "is damaged":
+        if cause == "is damaged":
+            path.write_bytes(intact)
+        else:
             (root / "away").rename(place.folder)
-            await mirrored_up_to(head, 1)
-            assert await published(head, root, 2) == 2
+        await mirrored_up_to(head, 1)
+        assert await published(head, root, 2) == 2
+
+
+async def test_deleting_a_stream_frees_a_full_store(root, place, loss, monkeypatch):
+    async with Single(*loss.head).running() as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        with monkeypatch.context() as patched:
+            refuse_puts(patched, "")
+            deletion = StreamRecord(STREAM, 2, bytes(32), deleted=True)
+            await head.driver.accept(ObjectKind.STREAM, sign(deletion, loss.ca_key))
+            await until(lambda: not place.chunks)
+        await until(lambda: not session(head).writer._written)
+    async with loss.restored() as head:
+        await until(lambda: head.driver.swarm.gossip.deleted == {STREAM: 2})
 
 
 @pytest.mark.usefixtures("frequent_listings")
@@ -221,15 +239,22 @@ async def test_the_mirror_keeps_a_snapshot_that_the_head_has_deleted(root, loss)
 
 
 async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root, place, loss, monkeypatch):
-    counts, encode = [], WindowEncoder.encode
+    counts, errors, encode, put = [], [], WindowEncoder.encode, bucket.Bucket.put
+
+    async def flaky_put(self, path, *arguments, **options):
+        if errors and "/chunks/" in path:
+            raise errors.pop()
+        await put(self, path, *arguments, **options)
 
     async def fail_once(*arguments, **options):
         counts.append(len(place.chunks))
+        errors.append(bucket.BucketError("slow down"))
         await encode(*arguments, **options)
         if len(counts) == 1:
             raise NotRetainedError("the last copy has gone")
 
     monkeypatch.setattr(WindowEncoder, "encode", fail_once)
+    monkeypatch.setattr(bucket.Bucket, "put", flaky_put)
     monkeypatch.setattr(writer, "STUCK_S", 0.1)
     async with Single(loss.home, Config.load(loss.home)).running() as head:
         await published(head, root, 0)
@@ -280,3 +305,6 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
         stuck_s = mirror.stuck_s
         await until(lambda: mirror.stuck_s > stuck_s + 0.5 and len(list(head.driver.swarm.connected())) == 1)
         assert await asyncio.to_thread(is_snapshot_due) == is_hosted
+        refuse_puts(monkeypatch, "")
+        await loss.revoke(head)  # the new key has to be written
+        await until(lambda: has_problem(head, "the store is down") and not head.driver.wants_snapshot)
