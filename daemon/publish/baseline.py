@@ -76,7 +76,10 @@ class BaselinePlacement:
         """Rely on the chain and return it, or else sync the slots. Hold the build lock. Raises as `settle` does."""
         current, store = self._replica.current(), self._context.store
         recipe = await self.chain(current) if current and not is_base else None
-        if is_base or (recipe is None and self._replica.pending.base()):
+        newest = self._replica.pending.base()
+        if newest and newest.withdrawn and not is_base:
+            return None  # it may be beyond repair, and the next version is a snapshot
+        if is_base or (recipe is None and newest):
             await self._secure()
             return None
         if recipe and self._slots.is_only_copy:  # chunks from peers and a user's files may never have been synced
@@ -170,8 +173,7 @@ class BaselinePlacement:
             if self._replica.current() is None or self._slots.mark.is_above(current.order):
                 raise SlotsBusyError(f"version {current.version} of {current.stream} was replaced meanwhile")
             wanted_bytes = self._kept_bytes(current) + size_bytes + slack_bytes
-            stored_bytes = sum(map(size_of, self._context.driver.view.complete(current.stream)))
-            fits = await self._free(0) + stored_bytes >= wanted_bytes
+            fits = await self._room_without_patches() >= wanted_bytes
             if self._is_on_disk and (fits or is_short):
                 await self._give_up_chain(current, size_bytes + slack_bytes if fits else 0)
             if not fits or await self.is_short(current, size_bytes):
@@ -230,13 +232,17 @@ class BaselinePlacement:
             return sys.maxsize
         return await self._upkeep.free(wanted_bytes, {safe.stream: safe.order} if safe else None)
 
+    async def _room_without_patches(self) -> int:
+        return await self._free(0) + sum(map(size_of, self._context.driver.view.complete(self._slots.stream)))
+
     async def _give_up_chain(self, current: Slot, more_bytes: int) -> None:
         """Rely on the slot, and delete the chain from its start until the next steps and `more_bytes` have room."""
         has_chain = await self.chain(current) is not None
         try:
             await self._secure()
         except NoSpaceError:
-            if synced_elsewhere(self._context.driver, current.stream) != current.order:
+            fits = await self._room_without_patches() >= (1 + JOURNAL_SHARE) * current.layout.size
+            if not fits or synced_elsewhere(self._context.driver, current.stream) != current.order:
                 raise await self.too_small(current.layout.size, "the baseline, which is in RAM") from None
         if has_chain:
             await self._verify(current)

@@ -61,6 +61,8 @@ class ChunkIo:
         self._diverted: dict[bytes, asyncio.Future[bytes]] = {}
         self.is_paused = False
         """Whether reading from the data connections is paused, so that no peer can deliver."""
+        self.syncs = False
+        """Whether a chunk counts as stored only once it would survive a power cut."""
 
     def set_limits(self, limits: Limits) -> None:
         """Change the upload and download rate limits."""
@@ -143,7 +145,7 @@ class ChunkIo:
                 if not arrival.done():
                     arrival.set_result(bytes(body))
                 return Kept.DIVERTED
-            await self._threads.do(partial(self._store.put, name, body))
+            await self._threads.do(partial(self._store.put, name, body, sync=self.syncs))
         except ChunkCorruptError:
             return Kept.DAMAGED
         except (StorageError, OSError) as error:

@@ -20,9 +20,10 @@ from support.ram import use_as_ram
 
 from patchswarm.daemon.node import node
 from patchswarm.daemon.publish import snapshots
-from patchswarm.daemon.replica import bootstrap, schedule
+from patchswarm.daemon.replica import bootstrap, read_gate, schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.daemon.replica.upkeep import maintenance
+from patchswarm.daemon.replica.upkeep.retention import synced_elsewhere
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
@@ -285,3 +286,49 @@ async def test_a_host_with_an_outdated_slot_catches_up_within_its_disk(rig, head
         await rig.steps(20 if head_share < 10 else 52)
         async with Single(host.home, host.config).running() as back:
             await rig.check(back)
+
+
+async def test_a_baseline_in_ram_that_nothing_can_repair_is_replaced_by_the_next_version(rig, monkeypatch):
+    rig.place, rig.disk.capacity_bytes = "ram", 10 * SIZE
+    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.0)
+    async with rig.running() as head:
+        slot, replica = (await rig.steps()).slot, head.node.replicas[STREAM]
+        async with replica.building_lock:
+            head.store.remove(chunk_names(head.store, head.driver.view.complete(STREAM)[0])[-1])
+            for path in slot.path.glob("*.safetensors"):
+                path.unlink()
+        await replica.repair_with({})
+        assert replica.slots.folder.is_in_ram
+        assert replica.pending.base().withdrawn
+        await rig.steps(fraction=0.03)
+    await rig.survives(rig.cut())
+
+
+@pytest.mark.extended
+async def test_a_baseline_in_ram_keeps_its_chain_if_the_disk_could_never_take_it(rig):
+    rig.place = "ram"
+    for each in rig.tensors.values():
+        each.data[:] = 0
+    async with rig.running() as head, member_of(head, rig.root, rebuild="on_demand") as host:
+        await rig.steps()
+        await rig.check(host)
+        await until(lambda: synced_elsewhere(head.driver, STREAM))
+        rig.disk.capacity_bytes = SIZE * 9 // 10
+        await rig.steps(3)
+    rig.disk.capacity_bytes = int(DISK_SHARE * SIZE)
+    await rig.survives(rig.cut())
+
+
+async def test_a_chunk_that_the_head_has_downloaded_survives_a_power_cut(rig):
+    rig.place = "ram"
+    async with rig.running() as head:
+        await rig.steps(2)
+        body = head.store.get(name := chunk_names(head.store, head.driver.view.complete(STREAM)[-1])[-1])
+        head.store.remove(name)
+        head.store.free_spares()
+        rig.disk.sync()
+        head.driver.peers.chunk_io.count_received(len(body))
+        await head.driver.peers.chunk_io.keep(name, body)
+        cut = rig.cut()
+    rig.disk.restore(cut[1])
+    assert head.store.get(name) == body
