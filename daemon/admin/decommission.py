@@ -57,8 +57,11 @@ def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
         _stop_daemon(config.local.socket)
     with home.lock():
         # A lease or a version may have arrived meanwhile. And only now does no other leaving node count on this one.
-        if not force:
-            _check(home, own, config, mirrored)
+        try:
+            if not force:
+                _check(home, own, config, mirrored)
+        except RefusedError as error:
+            raise RefusedError(f"the daemon has stopped and must be started again: {error}") from None
         announced = asyncio.run(announce_left(home, own, config))
         _delete_state(home, own, config)
     return own.node_id, announced

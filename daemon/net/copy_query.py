@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
@@ -16,6 +17,7 @@ import msgspec
 
 from ...protocol.chain.durability import Recipe
 from ...protocol.errors import ProtocolError
+from ...protocol.gossip.membership import LIVELY_S, said_at_s
 from ...protocol.gossip.state import MAX_STREAMS, Gossip
 from ...protocol.ids import StreamName, digest
 from ...protocol.swarm.core import Swarm
@@ -78,8 +80,8 @@ async def ask(
 ) -> dict[str, Order | None]:
     """Return the newest version of each stream that remains without this node, by the member at `address`.
 
-    The result is empty if it does not answer. Releases up to 0.4.0 only show that they run. Their record in `gossip`
-    then stands for the answer, with those of the nodes that cannot be dialed.
+    The result is empty if it does not answer. Releases up to 0.4.0 only show that they run. The records in `gossip`
+    then stand for the answer.
     """
     context = own.client_tls()
     context.set_alpn_protocols([tls.ALPN_COPIES])
@@ -92,15 +94,25 @@ async def ask(
             if gossip.members.is_revoked(node):
                 return {}
             if session.selected_alpn_protocol() is None:
-                nodes = {node, *(other for other, record in gossip.nodes.items() if not record.addresses)}
-                nodes.discard(own.node_id)
-                return {stream: Holdings.advertised(gossip, stream, nodes).newest_order() for stream in streams}
+                return {stream: _by_records(gossip, stream, node, own.node_id) for stream in streams}
             async with asyncio.timeout(_EXCHANGE_S):
                 writer.write(encode_frame(pack(list(streams))))
                 return dict(zip(streams, await _receive(reader, list[Order | None]), strict=True))
         finally:
             writer.transport.abort()
     return {}
+
+
+def _by_records(gossip: Gossip, stream: str, running: bytes, leaving: bytes) -> Order | None:
+    """Answer for a node of an earlier release.
+
+    If it is the head, nobody can vouch for the hosts that cannot be dialed, so their recent records count too.
+    """
+    nodes, since_s = {running}, time.time() - LIVELY_S
+    if any(each.parts[0].node == running for each in gossip.patches_to(stream, gossip.head_digest(stream) or b"")):
+        hosts = ((node, each) for node, each in gossip.nodes.items() if stream not in each.seeding)
+        nodes.update(node for node, each in hosts if not each.addresses and said_at_s(each) > since_s)
+    return Holdings.advertised(gossip, stream, nodes - {leaving}).newest_order()
 
 
 async def _receive(reader: asyncio.StreamReader, kind: object) -> list[Any]:

@@ -13,7 +13,7 @@ from ..chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ..gossip.state import Gossip
 from ..ids import matches_stream
 from ..sharding.bootstrap_chain import bootstrap_chain
-from ..wire.manifest import Subject
+from ..wire.manifest import NodeRecord, Subject, TransitionPart
 from ..wire.reports import Order
 from .core import Swarm
 
@@ -42,30 +42,45 @@ class Holdings:
     places: Mapping[bytes, Holding]
 
     @classmethod
-    def advertised(cls, gossip: Gossip, stream: str, nodes: Iterable[bytes]) -> Holdings:
-        """Return what these nodes have by their records. A trainer node keeps its parts of the bootstrap chain."""
+    def advertised(cls, gossip: Gossip, stream: str, nodes: Iterable[bytes], *, strict: bool = True) -> Holdings:
+        """Return what these nodes have by their records. A trainer node keeps its parts of the bootstrap chain.
+
+        A restored head has the same ID and no chunks. So a head's own data counts only if it has a version or, without
+        `strict`, if it seeds.
+        """
 
         @cache
-        def seeded() -> set[bytes]:
+        def seeded() -> dict[bytes, TransitionPart]:
             chain = bootstrap_chain(gossip.routes(stream), gossip.head_digest(stream) or b"")
-            return {patch.attempt for patch in chain}
+            return {patch.attempt: patch.parts[0] for patch in chain}
 
-        places, parts = {}, _Where(lambda attempt: attempt in seeded())
+        def holding(node: bytes, record: NodeRecord) -> Holding:
+            versions = [each.manifest for each in record.all_heads if each.stream == stream]
+            has_data = bool(versions) or (not strict and stream in record.seeding)
+
+            def has_part(attempt: bytes) -> bool:
+                first = seeded().get(attempt)
+                return first is not None and (has_data or first.node != node or not first.count)
+
+            return Holding(versions, parts=_Where(has_part))
+
+        places = {}
         for node in nodes:
             record = gossip.nodes.get(node)
             if record is not None and not record.stopped and matches_stream(record.follow, stream):
-                places[node] = Holding([h.manifest for h in record.all_heads if h.stream == stream], parts=parts)
+                places[node] = holding(node, record)
         return cls(gossip, stream, places)
 
     @classmethod
     def of(cls, swarm: Swarm, stream: str, nodes: Iterable[bytes] | None = None) -> Holdings:
         """Return what this node, the mirror and the other `nodes` have.
 
-        By default, those are the connected ones. Any other may count as online for minutes after it has vanished.
+        By default, those are the connected ones. Any other may count as online for minutes after it has vanished, so
+        with `nodes` the result is an estimate, on which no deletion may rely.
         """
         planner, states = swarm.downloader.planner, swarm.downloader.inventory.patches
         peers = (peer.node for peer in swarm.connected()) if nodes is None else nodes
-        others = cls.advertised(swarm.gossip, stream, (swarm.node, *peers))
+        others = cls.advertised(swarm.gossip, stream, (swarm.node, *peers), strict=nodes is None)
 
         def has_own_part(attempt: bytes) -> bool:
             state = states.get(attempt)

@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +15,7 @@ from local_fleet import CommandError, Node, clean_environment
 from support.checkpoints import files_of
 from support.released import FIFTH, released_command
 from support.socket_ranks import SIZE, save_step, steps
+from support.swarm_world import World
 
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.schemas import Durability
@@ -23,6 +25,7 @@ from patchswarm.daemon.net import copy_query
 from patchswarm.daemon.net.dial_policy import DialPolicy
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.stored import read_gossip
+from patchswarm.protocol.wire.manifest import SERIAL_BITS, Head
 
 TRAINER = """
 import sys, patchswarm
@@ -116,6 +119,19 @@ def test_a_released_node_counts_as_a_copy_while_it_runs(own_fleet, tmp_path):
     assert leaves(first)
     wipe(released)
     assert not leaves(last)
+
+
+def test_a_host_behind_nat_counts_by_its_record_only_briefly_and_under_a_released_head():
+    world = World()
+    head, empty, leaving = world.fleet(a=2)
+    version, hidden = world.publish(head, chunks=1), world.add("hidden", dialable=False)
+    hidden.record_fields = {"heads": [Head("qwen", 1, 1, version.digest)]}
+    for age_s, expected in (3600, None), (0, (1, 1)):
+        hidden.serial = int(time.time() - age_s) << SERIAL_BITS
+        hidden.set_follow("*")
+        world.run(5)
+        answers = [copy_query._by_records(leaving.swarm.gossip, "qwen", n.node, leaving.node) for n in (head, empty)]
+        assert answers == [expected, None]
 
 
 def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
