@@ -50,6 +50,7 @@ class Announcer:
         self._context = context
         self._key = key
         self._unsigned: list[bytes] = []
+        self._failed: list[bytes] = []  # records of a failed publish that the catalog may still hold
 
     def keep_blob(self, data: bytes, trailer: bytes = b"") -> BlobRef:
         """Store a metadata blob for the next patch."""
@@ -71,6 +72,8 @@ class Announcer:
                 self._context.store.remove(name)
             except (StorageError, OSError) as error:  # the caller reports the first error
                 _log.warning("cannot remove a chunk of an aborted publish", chunk=short(name), reason=str(error))
+        if self._failed:  # a full disk has room for that only now
+            self._forget()
 
     def digest(self, manifest: Manifest) -> bytes:
         """Return the digest by which patches name a version."""
@@ -121,7 +124,8 @@ class Announcer:
             try:
                 return objects, persist(objects)
             except BaseException:
-                self._forget(objects, records[0].version)
+                self._failed += [name for _, name, _ in objects]
+                self._forget()
                 raise
 
         objects, result = await asyncio.to_thread(sign_and_persist)
@@ -139,9 +143,10 @@ class Announcer:
                 entries += index_entries(read_blob(self._context.store, part.index))
         return list(dict(entries))
 
-    def _forget(self, objects: list[Signed], version: int) -> None:
+    def _forget(self) -> None:
         """Keep a restart from finding a version whose publish was reported as failed."""
         try:
-            self._context.catalog.forget([name for _, name, _ in objects], durable=True)
+            self._context.catalog.forget(self._failed, durable=True)
+            self._failed = []
         except (StorageError, OSError) as error:
-            _log.error("cannot remove a failed version from the catalog", version=version, reason=str(error))
+            _log.error("cannot remove a failed version from the catalog", reason=str(error))

@@ -14,6 +14,7 @@ from patchswarm.protocol.swarm.effects import Dropped
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.patch.encoder import PatchEncoder
+from patchswarm.storage.slots.writer import SlotWriter
 
 # ruff: noqa: F811 - the fixture is imported
 
@@ -120,3 +121,28 @@ async def test_the_stored_recipe_grows_with_each_step_and_ends_with_a_lost_chunk
         head.store.remove(rig.patches(Route.STEP)[0].parts[0].index.chunks[0][0])
         head.driver.rescan(STREAM)
         assert view.stored_recipe(STREAM, gossip.head_digest(STREAM)) is None
+
+
+async def test_a_publish_that_fails_on_a_full_disk_is_not_found_after_a_reboot(rig, monkeypatch):
+    async with rig.running() as head:
+        files, forget = await step(rig), head.catalog.forget
+        with monkeypatch.context() as patch:
+
+            def fill_the_disk(*_, **__):
+                chunks = len(list(head.store.names()))
+
+                def forget_with_room(names, **options):
+                    if len(list(head.store.names())) >= chunks:
+                        raise StorageError("no space")
+                    forget(names, **options)
+
+                patch.setattr(head.catalog, "forget", forget_with_room)
+                raise StorageError("no space")
+
+            patch.setattr(SlotWriter, "commit", fill_the_disk)
+            with pytest.raises(StorageError, match="no space"):
+                await step(rig)
+    reboot(rig)
+    async with rig.running() as head:
+        assert head.driver.view.published(STREAM) == [1]
+        await serves(rig, 1, files)
