@@ -213,6 +213,7 @@ class Bootstrap:
                 manifest = copier.manifest(copy.manifest)
                 if (manifest.epoch, manifest.version) > self._served():
                     replica.rebuilt(copy.manifest)
+                    await replica.sync_metadata(copy.manifest)
                     slot = await finish(asyncio.to_thread(self._commit, manifest))
                     _log.info(
                         "committed",

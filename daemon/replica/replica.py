@@ -308,6 +308,8 @@ class Replica:
                 await self.give_way_to(route, manifest.size)
             if len(route) == 1 and await self.deltas.stage(route[0], current):
                 self.versions.notify()
+            if route[-1] not in self.pending.steps:
+                await self.sync_metadata(route[-1].target)
             rebuild = partial(self.builder.rebuild, route, manifest, self.base.source, rebuilt, self.deltas.staged)
             slot = await finish(asyncio.to_thread(rebuild))
         except SlotsBusyError:
@@ -335,6 +337,14 @@ class Replica:
         self.deltas.confirm(route)
         self.versions.committed(slot)
         self.rebuilds.built()
+
+    async def sync_metadata(self, manifest: bytes) -> None:
+        """Sync what verifies a version after a power cut, if its slot will be synced."""
+        if self.on_demand or self.slots.is_only_copy:
+            patches = self._driver.swarm.gossip.patches_to(self.stream, manifest)
+            names = {name for patch in patches for part in patch.parts for ref in part.blobs for name, _ in ref.chunks}
+            await finish(asyncio.to_thread(self.store.sync, sorted(filter(self.store.has, names))))
+            await self._driver.persist()
 
     async def give_way_to(self, route: Sequence[Transition], size_bytes: int) -> None:
         """Sync a chain that needs no slot, and delete the outdated slot if the new one fits only in its place.

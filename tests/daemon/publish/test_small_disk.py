@@ -22,7 +22,7 @@ from patchswarm.daemon.node import node
 from patchswarm.daemon.publish import snapshots
 from patchswarm.daemon.replica import bootstrap, read_gate, schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
-from patchswarm.daemon.replica.upkeep import maintenance
+from patchswarm.daemon.replica.upkeep import maintenance, scrubber
 from patchswarm.daemon.replica.upkeep.retention import synced_elsewhere
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
@@ -332,3 +332,18 @@ async def test_a_chunk_that_the_head_has_downloaded_survives_a_power_cut(rig):
         cut = rig.cut()
     rig.disk.restore(cut[1])
     assert head.store.get(name) == body
+
+
+async def test_a_synced_slot_of_a_host_can_be_verified_without_peers_after_a_power_cut(rig, monkeypatch):
+    disk = rig.disks.add(rig.root / "member", 10 * SIZE)
+    async with rig.running() as head, member_of(head, rig.root, rebuild="on_demand") as host:
+        disk.sync()
+        await rig.steps()
+        await rig.check(host)
+    disk.restore(disk.capture(Random(0), lose_all=True))
+    monkeypatch.setattr(Files, "boot_id", Mock(return_value=os.urandom(16)))
+    monkeypatch.setattr(scrubber, "DIGESTS_WAIT_S", -1.0)
+    host.config.local.socket.unlink(missing_ok=True)
+    async with Single(host.home, host.config).running() as back:
+        await until(lambda: (r := back.node.replicas.get(STREAM)) and (r.current() or not r.slots.slots()))
+        assert files_of(back.node.replicas[STREAM].current().path) == rig.truth[1]
