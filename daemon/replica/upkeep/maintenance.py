@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from ....protocol.swarm.holdings import Order
+from ....protocol.gossip.window import Order
 from ....protocol.wire.manifest import Transition
 from ....storage.catalog.database import Catalog
 from ....storage.chunk_store import ChunkStore

@@ -21,8 +21,9 @@ from msgspec.structs import replace
 from ....protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
+from ....protocol.gossip.window import Order
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
-from ....protocol.swarm.holdings import Holdings, Order
+from ....protocol.swarm.holdings import Holdings
 from ....protocol.swarm.record_expiry import chain_start
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore

@@ -282,7 +282,7 @@ async def test_only_a_broken_pending_chain_is_a_reason_to_copy_a_peers_files(pai
     with monkeypatch.context() as patched:
         patched.setattr(pair.host.driver.view, "chain_bytes_left", lambda _: None)
         assert not joining._is_stuck()
-        patched.setattr(pair.host.driver.view, "complete", lambda _: [])
+        patched.setattr(pair.host.driver.view, "complete_among", lambda _: [])
         assert joining._is_stuck()
 
 

@@ -173,7 +173,7 @@ async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypat
             patched.setattr(relative_steps, "decode_steps", lambda *_, **__: ())
             with pytest.raises(LoadInFullError, match="no patch changes the tensor"):
                 await fleet.client.delta(STREAM, 1, relative=True)
-        monkeypatch.setattr(fleet.member.node.driver.view, "complete", lambda _: [])
+        monkeypatch.setattr(fleet.member.node.driver.view, "complete_among", lambda _: [])
         with pytest.raises(LoadInFullError, match="are not stored here"):
             await fleet.client.delta(STREAM, 1, relative=True)
 
