@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 from . import long_run
-from .runner import Run, run_all
+from .runner import ENVIRONMENT, Run, run_all
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -67,4 +68,6 @@ def _parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
+    if not ENVIRONMENT.items() <= os.environ.items():
+        os.execve(sys.executable, sys.orig_argv, os.environ | ENVIRONMENT)  # noqa: S606
     sys.exit(main())

@@ -44,6 +44,7 @@ class Machine:
         ram_bytes = _PLENTY_BYTES if world.scenario.has_ram or role is Role.HOST else 0
         self.ram = world.disks.add(world.folder / f"{self.name}-ram", ram_bytes, in_memory=True)
         self.home = self.disk.root / "home"
+        self.is_on_demand = False
         self.is_scheduled = False
         """Whether its daemon runs only under `train`."""
         self.failure = ""

@@ -13,7 +13,7 @@ from .trainer import Trainer
 
 Operation = Callable[[Fleet, Trainer], None]
 _MAX_HOSTS: Final = 3
-_NOTICE_S: Final = 10.0
+_NOTICE_S: Final = 8.0
 """Until its peers have noticed that a machine is gone, they rightly count on its copies."""
 
 
@@ -35,7 +35,7 @@ def publish(fleet: Fleet, trainer: Trainer) -> None:
 def publish_too_early(fleet: Fleet, trainer: Trainer) -> None:
     """Publish a checkpoint that is still being written, as often as a script would try."""
     trainer.model.step(0.01)
-    for _ in range(fleet.world.random.randint(1, 3)):
+    for _ in range(fleet.world.random.randint(2, 4)):
         if not trainer.prepare() or trainer.publish(is_still_written=True):
             return
 
@@ -116,7 +116,7 @@ def back_up(fleet: Fleet, _trainer: Trainer) -> None:
 
 def idle(fleet: Fleet, _trainer: Trainer) -> None:
     """Give retention and other background work time to run."""
-    fleet.world.scheduler.sleep(fleet.world.random.choice((4, 4, 12, 35)))
+    fleet.world.scheduler.sleep(fleet.world.random.choice((4, 4, 4, 12, 35)))
 
 
 def lose_one(fleet: Fleet, trainer: Trainer) -> None:
@@ -168,7 +168,7 @@ def lose_all_but_head(fleet: Fleet, _trainer: Trainer) -> None:
 
 
 def reboot(fleet: Fleet, _trainer: Trainer) -> None:
-    """Cut the power. A host, or a head with the whole model, must get its committed version back without peers."""
+    """Cut the power. A machine that keeps a copy must get its committed version back without peers."""
     world, machine = fleet.world, fleet.anyone()
     faults.power_cut(fleet, machine)
     if (version := _copies(fleet).get(machine)) and world.chance(0.6):
@@ -179,9 +179,13 @@ def reboot(fleet: Fleet, _trainer: Trainer) -> None:
 
 
 def _copies(fleet: Fleet) -> dict[Machine, int]:
-    """Return the versions that machines have committed. The head of a sharded stream keeps none."""
-    is_whole = fleet.world.scenario.kind is Kind.SINGLE
-    return {each: version for each, version in fleet.history.committed.items() if is_whole or each.role is Role.HOST}
+    """Return the committed versions that machines promise to keep through a power cut.
+
+    The head of a sharded stream keeps none. In another stream, a host that rebuilds at each step relies on the head.
+    """
+    keeper = Role.HEAD if fleet.world.scenario.kind is Kind.SINGLE else Role.HOST
+    committed = fleet.history.committed
+    return {each: committed[each] for each in committed if each.role is keeper or each.is_on_demand}
 
 
 def _leave(fleet: Fleet, machine: Machine) -> None:
@@ -223,11 +227,11 @@ INTERRUPTIBLE: Final[dict[Operation, int]] = {
     publish: 0,  # each story sets this
     publish_too_early: 3,
     roll_back: 2,
-    pin: 3,
+    pin: 4,
     pull: 2,
     join: 1,
     stop: 1,
-    requeue: 3,
+    requeue: 6,
     back_up: 1,
     idle: 1,
 }

@@ -24,6 +24,8 @@ from .fleet import Fleet
 from .scenario import Scenario
 from .world import Outcome, World
 
+ENVIRONMENT: Final = {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", "NUMPY_MADVISE_HUGEPAGE": "0"}
+"""What the interpreter must start with. The first makes runs repeatable, and the others make them cheaper."""
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108
 
 
@@ -40,7 +42,7 @@ class Run:
 
 
 def run_all(runs: Iterable[Run], jobs: int = 1) -> Iterator[Outcome]:
-    """Yield the outcomes as the runs end. They can be repeated only if PYTHONHASHSEED is set."""
+    """Yield the outcomes as the runs end."""
     seams.load()
     gc.collect()
     gc.freeze()

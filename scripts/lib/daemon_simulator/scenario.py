@@ -54,26 +54,26 @@ class Scenario:
     def of(cls, seed: int) -> Scenario:
         """Return a seed's scenario."""
         random = Random(f"scenario {seed}")  # noqa: S311
-        kind = random.choice((Kind.SINGLE, Kind.SINGLE, Kind.SHARDED, Kind.TOKEN, Kind.TOKEN))
-        is_tight = kind is Kind.SINGLE and random.random() < 0.25
+        kind = random.choices(list(Kind), (50, 15, 35))[0]
+        is_tight = kind is Kind.SINGLE and random.random() < 0.2
         return cls(
             kind=kind,
-            hosts=random.choice((0, 1, 1, 1, 2) if kind is Kind.TOKEN else (0, 0, 1, 1, 2)),
+            hosts=random.choice((0, 1, 1, 1, 1, 1, 1, 2) if kind is Kind.TOKEN else (0, 0, 0, 0, 1, 1, 1, 2)),
             model_bytes=512 << 10 if is_tight else 96 << 10,
-            has_mirror=random.random() < 0.35,
+            has_mirror=random.random() < 0.25,
             has_ram=random.random() < (0.3 if is_tight else 0.6),
             has_documented_disk=is_tight,
             has_sparse_numbers=random.random() < 0.2,
             has_dense_steps=is_tight or random.random() < 0.3,
             has_layout_changes=random.random() < 0.2,
             has_small_chunks=not is_tight and random.random() < 0.5,
-            has_engines=random.random() < 0.5,
+            has_engines=random.random() < 0.35,
             has_two_sites=random.random() < 0.4,
             window=random.choice((0, 0, 0, 8)),
             retain_versions=random.choice((0, 0, 0, 1, 2)),
             anchor_every=random.choice((0, 0, 0, 2)),
             full_every=random.choice((0, 0, 0, 0, 3)),
-            cores=random.choice((1, 2)),
+            cores=random.choice((1, 1, 2)),
             delay_s=random.choice((0.0002, 0.002, 0.03)),
             work_s=random.choice((0.0002, 0.002, 0.01)),
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+from collections import Counter
 from random import Random
 from typing import Final, NamedTuple, TypeVar
 
@@ -13,7 +14,7 @@ from .scenario import Kind, Scenario
 from .trainer import Trainer
 
 T = TypeVar("T")
-_BUDGETS: Final = (1500, 2500, 2500, 6000)
+_BUDGETS: Final = (1000, 1500, 1500, 4000)
 """Thread switches after which no random operation begins. A small fleet thus gets a longer story."""
 
 
@@ -29,13 +30,12 @@ class Step(NamedTuple):
 def plot(seed: int) -> list[Step]:
     """Return a seed's steps. They do not depend on what the daemons do, so a test can look for seeds that fit."""
     random, scenario = Random(f"plot {seed}"), Scenario.of(seed)  # noqa: S311
-    usual = {each: weight for each, weight in operations.OPERATIONS.items() if random.random() < 0.5}
+    possible = dict(operations.OPERATIONS)
     troubles = {each: weight for each, weight in faults.FAULTS.items() if random.random() < 0.3 + weight / 10}
     if scenario.kind is not Kind.TOKEN:
-        usual.pop(operations.requeue, None)
+        del possible[operations.requeue]
     if not scenario.has_mirror:
         troubles.pop(faults.mirror_outage, None)
-    usual[operations.publish] = 2 + sum(usual.values()) // 2
 
     def draw(weights: dict[T, int]) -> T:
         return random.choices(list(weights), list(weights.values()))[0]
@@ -44,11 +44,13 @@ def plot(seed: int) -> list[Step]:
         before, inside = (draw(troubles) if troubles and random.random() < p else None for p in (chance / 3, chance))
         return Step(operation, before, inside if operation in operations.INTERRUPTIBLE else None, is_optional)
 
+    usual = Counter(draw(possible) for _ in range(random.choice((2, 3, 4, 8))))
+    usual[operations.publish] = (usual.total() + 1) // 2
     chance = random.choice((0.15, 0.4, 0.7))
     steps = [Step(operations.back_up)] * (random.random() < 0.6) + [Step(operations.join)] * scenario.hosts
     steps.append(step(operations.publish, 0.15))
-    steps += [step(draw(usual), chance, is_optional=True) for _ in range(random.randint(1, 12))]
-    if random.random() < 0.5:
+    steps += [step(draw(usual), chance, is_optional=True) for _ in range(random.choice((1, 2, 2, 3, 3, 4, 6, 10)))]
+    if random.random() < (0.25 if scenario.kind is Kind.SINGLE else 0.65):
         steps.append(step(random.choice(operations.ENDINGS), chance))
         if operations.pin in usual and random.random() < 0.7:
             steps.append(step(operations.roll_back, chance))

@@ -55,7 +55,7 @@ class Trainer:
             self.end_job()
             others = [each for each in others if each in fleet.machines]
             kept = [each for each in others if len(others) > 2 or self._world.chance(0.5)]
-            size = self._world.random.choice((1, 1, 2))
+            size = self._world.random.choice((1, 1, 1, 2))
             self.start_job([*kept[:size], *(self._new_node() for _ in range(size - len(kept)))])
         self.failure = "the trainer cannot start"
         return bool(self.nodes) and all(each.host.is_on for each in self.nodes)
