@@ -10,19 +10,16 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from . import long_run
 from .runner import ENVIRONMENT, Run, run_all
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the seeds, and return 3 if one of them breaks a rule."""
     options = _parser().parse_args(arguments)
-    if options.versions:
-        return long_run.measure(options.versions, options.json)
     seeds = options.seed or range(options.first, options.first + options.seeds)
     counts: Counter[str] = Counter()
     failures, cpu_s, simulated_s = {}, 0.0, 0.0
-    for outcome in run_all(map(Run, seeds), options.jobs):
+    for done, outcome in enumerate(run_all(map(Run, seeds), options.jobs), 1):
         counts += outcome.counts
         cpu_s, simulated_s = cpu_s + outcome.cpu_s, simulated_s + outcome.simulated_s
         if options.seed:
@@ -33,16 +30,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if options.traces:
                 options.traces.mkdir(parents=True, exist_ok=True)
                 (options.traces / f"{outcome.seed}.txt").write_text("\n".join(outcome.trace) + "\n")
+        if options.json:
+            totals = {"seeds": done, "simulated_s": simulated_s, "cpu_s": cpu_s}
+            found = {"failures": failures, "counts": dict(sorted(counts.items()))}
+            options.json.write_text(json.dumps(totals | found, indent=2) + "\n")
     for what, count in [] if options.seed else sorted(counts.items()):
         if not what.startswith("log: "):
             print(f"{count:7} {what}")
     print(
         f"{len(failures)} of {len(seeds)} seeds failed; {simulated_s:.0f} simulated seconds took {cpu_s:.1f} s of CPU"
     )
-    if options.json:
-        totals = {"seeds": len(seeds), "simulated_s": simulated_s, "cpu_s": cpu_s}
-        found = {"failures": failures, "counts": dict(sorted(counts.items()))}
-        options.json.write_text(json.dumps(totals | found, indent=2) + "\n")
     return 3 if failures else 0
 
 
@@ -59,11 +56,10 @@ def _parser() -> argparse.ArgumentParser:
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seeds", type=_positive, default=50, metavar="N", help="run this many seeds (default: 50)")
     which.add_argument("--seed", type=int, nargs="+", metavar="N", help="run these seeds, and print their traces")
-    which.add_argument("--versions", type=_positive, metavar="N", help="measure the cost of a step over N versions")
     parser.add_argument("--first", type=int, default=0, metavar="N", help="the first of the seeds (default: 0)")
     parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="use this many processes (default: 1)")
     parser.add_argument("--traces", type=Path, metavar="DIR", help="keep the traces of the seeds that fail")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the counts and failures, or the figures")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the counts and failures, after each seed")
     return parser
 
 

@@ -26,6 +26,8 @@ from .world import Outcome, World
 
 ENVIRONMENT: Final = {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", "NUMPY_MADVISE_HUGEPAGE": "0"}
 """What the interpreter must start with. The first makes runs repeatable, and the others make them cheaper."""
+_LIMIT_S: Final = 600
+"""In real time, for one run."""
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108
 
 
@@ -34,11 +36,7 @@ class Run:
     """One run. `prepare` is called first in its process, and may put a bug into the product."""
 
     seed: int
-    scenario: Scenario | None = None
-    tell: Callable[[Fleet], None] = story.tell
     prepare: Callable[[], object] = lambda: None
-    limit_s: int = 600
-    """In real time."""
 
 
 def run_all(runs: Iterable[Run], jobs: int = 1) -> Iterator[Outcome]:
@@ -74,7 +72,7 @@ def _collect(reading: int, run: Run, pid: int, folder: Path) -> Outcome:
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     shutil.rmtree(folder, ignore_errors=True)
     if code:
-        cause = f"took more than {run.limit_s} real seconds" if code == -signal.SIGALRM else f"ended with code {code}"
+        cause = f"took more than {_LIMIT_S} real seconds" if code == -signal.SIGALRM else f"ended with code {code}"
         return Outcome(run.seed, "simulator", f"simulator: the run {cause}")
     outcome: Outcome = pickle.loads(data)  # noqa: S301 -- from our own child
     return outcome
@@ -90,14 +88,14 @@ def _run(run: Run, folder: Path, writing: int) -> NoReturn:
     try:
         gc.disable()  # the story collects, at points that do not depend on the parent's history
         faulthandler.register(signal.SIGALRM, 2, chain=True)
-        signal.alarm(run.limit_s)
+        signal.alarm(_LIMIT_S)
         _stay_on_one_core()
-        world = World(run.seed, run.scenario or Scenario.of(run.seed), folder, report)
+        world = World(run.seed, Scenario.of(run.seed), folder, report)
         world.note("**", str(world.scenario))
         try:
             seams.install(world, store := Store(world))
             run.prepare()
-            run.tell(Fleet(world, store))
+            story.tell(Fleet(world, store))
         except Exception as error:
             world.crash("simulator", "the story", error)
         world.finish()

@@ -71,8 +71,6 @@ class Scheduler(VirtualLoop):
         self.current = Thread(Process("story", Host("world")))
         self.switches = 0
         """A measure of the CPU time that is the same in each replay."""
-        self.on_switch: Callable[[Process], None] | None = None
-        """Hears of each process whose turn ends."""
         self._spinning = spinning
         self._runnable: list[Thread] = []
         self._idle: list[Thread] = []
@@ -159,8 +157,6 @@ class Scheduler(VirtualLoop):
 
     def _switch(self) -> None:
         before, process = self.current, self.current.process
-        if self.on_switch is not None:
-            self.on_switch(process)
         self.switches += 1
         if self.now_s > self._counted_until_s:
             self._most_switches, self._counted_until_s = self.switches + _MAX_SWITCHES, self.now_s + 1

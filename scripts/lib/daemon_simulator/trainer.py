@@ -99,7 +99,7 @@ class Trainer:
         version, boots = self._published
         if version and boots == [node.host.boots for node in self.nodes if node in safe]:
             fleet.history.owe(version, "train exited with 0")
-        for node in safe if world.chance(0.8) else ():
+        for node in safe if world.chance(0.9) else ():
             world.count("trainer node is wiped after its job", node)
             fleet.remove(node)
         self.nodes, self._published = [], (0, [])

@@ -25,7 +25,6 @@ class Outcome:
     violation: str = ""
     trace: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
-    figures: list[dict[str, float]] = field(default_factory=list)
     simulated_s: float = 0.0
     cpu_s: float = 0.0
 
