@@ -427,6 +427,7 @@ ALIASES: Final = {
     "protocol.members": _to("protocol.gossip.membership"),
     "protocol.messages": _to("protocol.wire.messages"),
     "protocol.mirror": _to("protocol.wire.mirror_index"),
+    "protocol.sharding.bootstrap_chain": _to("protocol.chain.bootstrap_chain"),
     "protocol.mirrored": _to("protocol.swarm.mirror_fallback", Mirrored="MirrorFallback"),
     "protocol.moving": _to("protocol.scheduler.endgame", Moving="RequestRebalancer"),
     "protocol.offers": _to("protocol.swarm.availability", Offers="Availability"),

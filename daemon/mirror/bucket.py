@@ -82,17 +82,20 @@ class Bucket:
         self.url = url
         self._scheme = urlsplit(url).scheme
         self._stores: dict[bool, ObjectStore] = {}  # by whether bulk deletes are disabled
+        self._opening = asyncio.Lock()
 
     @property
     def is_writable(self) -> bool:
         """Whether objects can be put there: a web server is only read."""
         return self._scheme not in WEB
 
-    def _open(self, *, single_deletes: bool = False) -> ObjectStore:
+    async def _open(self, *, single_deletes: bool = False) -> ObjectStore:
         # Unless it is told otherwise, obstore deletes even one S3 object with a bulk request.
         single_deletes &= self._scheme == "s3"
-        if single_deletes not in self._stores:
-            self._stores[single_deletes] = self._connect(**{"disable_bulk_delete": True} if single_deletes else {})
+        async with self._opening:  # in one thread, because a mount may hang
+            if single_deletes not in self._stores:
+                settings = {"disable_bulk_delete": True} if single_deletes else {}
+                self._stores[single_deletes] = await asyncio.to_thread(self._connect, **settings)
         return self._stores[single_deletes]
 
     def _connect(self, **settings: Any) -> ObjectStore:
@@ -129,7 +132,9 @@ class Bucket:
         """Read an object of at most `limit_bytes`; None if its ETag is still `tag`. Raises BucketError."""
         with self._errors(path):
             try:
-                found = await obstore.get_async(self._open(), path, options={"if_none_match": tag} if tag else None)
+                found = await obstore.get_async(
+                    await self._open(), path, options={"if_none_match": tag} if tag else None
+                )
             except obstore.exceptions.NotModifiedError:
                 return None
             data = bytearray()
@@ -146,7 +151,7 @@ class Bucket:
                 await finish(asyncio.to_thread(self._put_file, path, data))
             else:
                 caching = _CACHE_FOREVER if immutable else _REVALIDATE
-                await obstore.put_async(self._open(), path, data, attributes={"Cache-Control": caching})
+                await obstore.put_async(await self._open(), path, data, attributes={"Cache-Control": caching})
 
     def _put_file(self, path: str, data: bytes | bytearray) -> None:
         """Write an object durably, which obstore does not. Its listings skip names that end in # and digits."""
@@ -167,7 +172,7 @@ class Bucket:
             batch = paths[start : start + _DELETES_PER_BATCH]
             try:
                 with self._errors(batch[0]):
-                    await obstore.delete_async(self._open(), batch)
+                    await obstore.delete_async(await self._open(), batch)
             except BucketError:
                 # Some stores have no bulk delete, and say so in many ways. Others stop at the first missing object.
                 for at in range(0, len(batch), _CONCURRENT_DELETES):
@@ -175,12 +180,12 @@ class Bucket:
 
     async def _delete_one(self, path: str) -> None:
         with contextlib.suppress(NotThereError), self._errors(path):
-            await obstore.delete_async(self._open(single_deletes=True), path)
+            await obstore.delete_async(await self._open(single_deletes=True), path)
 
     async def size(self, path: str) -> int | None:
         """Return an object's size, or None if it is missing or access to it is denied. Raises BucketError."""
         with contextlib.suppress(NotThereError, AccessDeniedError), self._errors(path):
-            return (await obstore.head_async(self._open(), path))["size"]
+            return (await obstore.head_async(await self._open(), path))["size"]
         return None
 
     async def sizes(self, folder: str) -> dict[str, int]:
@@ -191,7 +196,7 @@ class Bucket:
                     await asyncio.to_thread(self._require_directory)
                 return {
                     meta["path"].rpartition("/")[2]: meta["size"]
-                    async for batch in obstore.list(self._open(), f"{folder}/")
+                    async for batch in obstore.list(await self._open(), f"{folder}/")
                     for meta in batch
                 }
         except NotThereError:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ...protocol.wire.mirror_index import chunk_path
 from ...storage.errors import StorageError

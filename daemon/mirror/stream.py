@@ -15,10 +15,10 @@ from typing import Final
 
 import structlog
 
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ...protocol.chain.snapshot_policy import registered_bases
 from ...protocol.errors import ProtocolError
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import Beacon, Manifest, MirrorRecord, Transition
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.mirror_index import MAX_LIST_BYTES, NONCE_BYTES, LaterKeyError, list_path, open_list, seal_list

@@ -16,9 +16,9 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.backoff import doubled
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import MirrorRecord, Route
 from ...protocol.wire.mirror_index import chunk_path, list_path

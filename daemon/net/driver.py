@@ -37,6 +37,8 @@ from ...protocol.swarm.effects import (
 from ...protocol.wire.encryption import open_blob
 from ...protocol.wire.manifest import CheckResult, EngineState, Head, Revocation, StreamRecord
 from ...protocol.wire.messages import ObjectKind, Renew, Renewed
+from ...protocol.wire.reports import Order
+from ...protocol.wire.serialization import pack
 from ...protocol.wire.signatures import object_digest
 from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
@@ -55,7 +57,7 @@ from .data.receiver import ChunkStored
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .listener import Listener
-from .node_record import GRANTS, OwnRecord, remembered
+from .node_record import DELETED_PARTS, GRANTS, OwnRecord, remembered
 from .peers import LEAVE_S, Peers
 from .view import View
 
@@ -305,6 +307,20 @@ class SwarmDriver:
         """Stop advertising a version whose bytes are gone, so that no other node counts on this copy."""
         self._record.drop_head(stream)
         self._announce_soon()
+
+    def set_damaged(self, stream: str, *, damaged: bool) -> None:
+        """Tell other nodes whether this node's copy awaits repair. They may still read its sound blocks."""
+        if damaged != (stream in self._record.damaged):
+            self._record.damaged ^= {stream}
+            self._announce_record()
+
+    async def give_up_parts(self, stream: str, through: Order, *, for_good: bool) -> None:
+        """Tell other nodes not to count on this node's parts up to a version. Raises StorageError."""
+        live = {name: order for name, order in self._record.given_up.items() if name in self.swarm.gossip.streams}
+        self._record.given_up = live | {stream: max(through, live.get(stream, through))}
+        self._announce_record()
+        if for_good:
+            await asyncio.to_thread(self._catalog.put, DELETED_PARTS, pack([*self._record.given_up.items()]))
 
     def set_joining(self, stream: str, partial: Head | None, *, needs_one_band: bool = False) -> None:
         """Advertise the version of a stream's partial copy, or that there is none any more."""

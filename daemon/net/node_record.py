@@ -24,6 +24,8 @@ from ...protocol.wire.manifest import (
     NodeRecord,
 )
 from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.reports import Order
+from ...protocol.wire.serialization import pack, unpack_as
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
 from ..pki.identity import Identity
@@ -32,6 +34,8 @@ from ..pki.issuers import proof_of
 _SERIAL: Final = "node serial"
 GRANTS: Final = "control grants"
 """The catalog's key for the concatenated IDs in the record's `controllers`."""
+DELETED_PARTS: Final = "deleted parts"
+"""The catalog's key for the lasting entries of `OwnRecord.given_up`."""
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
 SUPERSEDE_S: Final = 10
 """The lead in seconds over another incarnation's serial. It covers records of that one that are still in transit."""
@@ -80,6 +84,10 @@ class OwnRecord:
         granted = catalog.get(GRANTS) or b""
         self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
         self.trainers: dict[bytes, str] = {}
+        self.damaged: set[str] = set()
+        """The streams whose copy awaits repair."""
+        self.given_up = dict(unpack_as(catalog.get(DELETED_PARTS) or pack([]), list[tuple[str, Order]]))
+        """By stream, the version up to which this trainer node no longer promises its parts."""
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
@@ -117,6 +125,7 @@ class OwnRecord:
         own = self._identity
         slots = [self._slots[head.stream] for head in heads if head.stream in self._slots]
         slots += [head for head, _ in self.joining.values() if head.stream not in self._heads]
+        damaged = {head.stream: (head.epoch, head.version) for head in heads if head.stream in self.damaged}
         record = NodeRecord(
             own.node_public_key,
             self.incarnation,
@@ -141,6 +150,7 @@ class OwnRecord:
             checks=self.checks,
             vouches=self.vouches,
             release=__version__[:MAX_RELEASE],
+            unreliable=tuple((self.given_up | damaged).items())[-MAX_STREAMS:],
         )
         return sign(record, own.node_key)
 

@@ -15,11 +15,11 @@ from typing import Final
 
 import structlog
 
+from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
 from ...protocol.gossip.window import Order
 from ...protocol.ids import short
-from ...protocol.sharding.bootstrap_chain import is_sharded
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
 from ...protocol.wire.encryption import index_entries
 from ...protocol.wire.layout import Layout

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 import structlog
 
+from ...protocol.chain.bootstrap_chain import hosted_versions, needed_chain
 from ...protocol.gossip.dialer import LAST_RETRY_S
-from ...protocol.sharding.bootstrap_chain import hosted_versions, needed_chain
 from ...protocol.swarm.availability import DOUBT_S
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog

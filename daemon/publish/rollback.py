@@ -11,10 +11,10 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from ...protocol.chain.bootstrap_chain import hosted_versions
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.dtypes import BITS
 from ...protocol.scheduler.relay_assignment import assign_relays, newcomers
-from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import (

@@ -18,9 +18,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from ...protocol.chain.bootstrap_chain import hosted_versions
 from ...protocol.chain.two_way_paths import PathsTo
 from ...protocol.gossip.presence import downloads
-from ...protocol.sharding.bootstrap_chain import hosted_versions
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Head, Manifest, NodeRecord, Route
 from ...storage.block_table import block_table

@@ -101,6 +101,8 @@ class HeldVersions:
     def advertise(self) -> None:
         """Tell the swarm which versions a patch chain may start from."""
         self.pending.trim()
+        base = self.pending.base()
+        self._driver.set_damaged(self._slots.stream, damaged=base is not None and base.withdrawn)
         self._driver.hold(self._slots.stream, self.held(), metadata_first=self.awaits_base)
 
     def advertise_with_head(self) -> None:

@@ -22,13 +22,13 @@ from typing import Final, TypeVar
 import structlog
 from msgspec.structs import replace
 
+from ...protocol.chain.bootstrap_chain import bootstrap_chain, hosted_versions
 from ...protocol.chain.durability import MIRROR
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain, hosted_versions
 from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS

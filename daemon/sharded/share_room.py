@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.snapshot_policy import size_of
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import Grant
 from ...storage.space import JOURNAL_SHARE, SLACK_SHARE
 from ..net.driver import SwarmDriver
@@ -42,4 +42,6 @@ class ShareRoom:
         """Delete the old chain, as far as the mirror or hosts have synced it, if a snapshot does not fit beside it."""
         is_short = await self._upkeep.free(self._snapshot_bytes) < self._snapshot_bytes
         if is_short and (safe := synced_elsewhere(self._driver, self._stream)):
-            await self._upkeep.free(self._snapshot_bytes, {self._stream: safe})
+            await self._driver.give_up_parts(self._stream, safe, for_good=True)
+            if (synced_elsewhere(self._driver, self._stream) or (0, 0)) >= safe:  # a host may have left meanwhile
+                await self._upkeep.free(self._snapshot_bytes, {self._stream: safe})

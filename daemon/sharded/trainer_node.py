@@ -11,9 +11,9 @@ from typing import Final
 
 import structlog
 
+from ...protocol.chain.bootstrap_chain import is_sharded, needed_chain
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
-from ...protocol.sharding.bootstrap_chain import is_sharded, needed_chain
 from ...protocol.sharding.records import Grant
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition

@@ -9,11 +9,11 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 
+from ..chain.bootstrap_chain import bootstrap_chain
 from ..chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ..gossip.state import Gossip
 from ..ids import matches_stream
-from ..sharding.bootstrap_chain import bootstrap_chain
-from ..wire.manifest import NodeRecord, Subject, TransitionPart
+from ..wire.manifest import NodeRecord, Subject, Transition
 from ..wire.reports import Order
 from .core import Swarm
 
@@ -21,6 +21,10 @@ from .core import Swarm
 def encoded_by(gossip: Gossip, stream: str, node: bytes) -> list[Order]:
     """Return the versions of whose patches a node has encoded a part, which may be empty."""
     return [each.order for each in gossip.routes(stream) if any(part.node == node for part in each.parts)]
+
+
+def _unreliable_through(record: NodeRecord | None, stream: str) -> Order:
+    return dict(record.unreliable if record else ()).get(stream, (-1, -1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,24 +54,27 @@ class Holdings:
         """
 
         @cache
-        def seeded() -> dict[bytes, TransitionPart]:
+        def seeded() -> dict[bytes, Transition]:
             chain = bootstrap_chain(gossip.routes(stream), gossip.head_digest(stream) or b"")
-            return {patch.attempt: patch.parts[0] for patch in chain}
+            return {patch.attempt: patch for patch in chain}
 
         def holding(node: bytes, record: NodeRecord) -> Holding:
-            versions = [each.manifest for each in record.all_heads if each.stream == stream]
+            floor = _unreliable_through(record if strict else None, stream)
+            versions = [h.manifest for h in record.all_heads if h.stream == stream and (h.epoch, h.version) > floor]
             has_data = bool(versions) or (not strict and stream in record.seeding)
 
             def has_part(attempt: bytes) -> bool:
-                first = seeded().get(attempt)
-                return first is not None and (has_data or first.node != node or not first.count)
+                patch = seeded().get(attempt)
+                if patch is None or patch.order <= floor:
+                    return False
+                return has_data or patch.parts[0].node != node or not patch.parts[0].count
 
             return Holding(versions, parts=_Where(has_part))
 
         places = {}
         for node in nodes:
             record = gossip.nodes.get(node)
-            if record is not None and not record.stopped and matches_stream(record.follow, stream):
+            if record is not None and not (strict and record.stopped) and matches_stream(record.follow, stream):
                 places[node] = holding(node, record)
         return cls(gossip, stream, places)
 
@@ -82,9 +89,13 @@ class Holdings:
         peers = (peer.node for peer in swarm.connected()) if nodes is None else nodes
         others = cls.advertised(swarm.gossip, stream, (swarm.node, *peers), strict=nodes is None)
 
+        floor = _unreliable_through(swarm.gossip.nodes.get(swarm.node), stream)
+
         def has_own_part(attempt: bytes) -> bool:
             state = states.get(attempt)
             if state is None or state.transition is None or state.missing_meta():
+                return False
+            if state.version <= floor and state.transition.parts[0].node != swarm.node:
                 return False
             if state.named != state.expected() and not state.is_evicted:  # its index is still being read
                 return True
@@ -93,7 +104,7 @@ class Holdings:
 
         here = Holding(
             others.places.get(swarm.node, Holding()).versions,
-            _Where(lambda attempt: attempt in states and states[attempt].complete()),
+            _Where(lambda attempt: has_own_part(attempt) and states[attempt].complete()),
             _Where(has_own_part),
         )
         mirror = Holding(patches=planner.mirrored.get(stream, ()))

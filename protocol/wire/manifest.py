@@ -212,6 +212,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Like `controllers`, for the nodes that have the right only for the stream of their publish token."""
     release: Annotated[str, msgspec.Meta(max_length=MAX_RELEASE)] = ""
     """The version of patchswarm that the node runs, only for display. Empty up to 0.3.0."""
+    unreliable: Annotated[tuple[tuple[StreamName, tuple[Counter, Counter]], ...], msgspec.Meta(max_length=256)] = ()
+    """Up to this (epoch, version), the node's copy or parts of a stream are damaged, deleted or about to leave."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

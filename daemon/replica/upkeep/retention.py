@@ -18,11 +18,11 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from ....protocol.chain.bootstrap_chain import bootstrap_chain
 from ....protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.gossip.window import Order
-from ....protocol.sharding.bootstrap_chain import bootstrap_chain
 from ....protocol.swarm.holdings import Holdings
 from ....protocol.swarm.record_expiry import chain_start
 from ....protocol.wire.manifest import Route, Transition
@@ -297,8 +297,9 @@ class Retention:
         if not (chain or (from_slot and replica.slots.is_only_copy)):  # other nodes may have what is missing here
             chain = entry_routes(driver.view.entry_patches(stream), head)
         if trainers := {part.node for each in known if each.parts[1:] for part in each.parts}:
-            others = Holdings.of(driver.swarm, stream).without(trainers - {driver.node})
-            chain |= _attempts(others.newest()) | {each.attempt for each in bootstrap_chain(known, head)}
+            for nodes in None, driver.swarm.gossip.nodes:  # a host that is cut off may have the steps' only base
+                chain |= _attempts(Holdings.of(driver.swarm, stream, nodes).without(trainers - {driver.node}).newest())
+            chain |= {each.attempt for each in bootstrap_chain(known, head)}
         return vital | chain | _attempts(from_slot)
 
     def _in_use(self, replica: Replica) -> set[bytes]:

@@ -79,7 +79,19 @@ class RemoteHead:
             return await link.call(messages.Describe(), messages.Described)
 
     async def hand_off(self) -> messages.Stranded:
-        """Say which version would be lost with this node. The head knows better, because it keeps the steps."""
+        """Say which version would be lost with this node.
+
+        The last host may be leaving because this node is there. So a good answer counts only once this node has
+        withdrawn its parts.
+        """
+        answer = await self._stranded()
+        if answer.version is not None or (latest := self._gossip.head_header(self.stream)) is None:
+            return answer
+        await self._driver.give_up_parts(self.stream, (latest.epoch, latest.version), for_good=False)
+        return await self._stranded()
+
+    async def _stranded(self) -> messages.Stranded:
+        """Ask the head, which knows better than this node, because it keeps the steps."""
         with contextlib.suppress(LocalError):
             async with self._connected("") as (link, _):
                 return await link.call(messages.HandOff(), messages.Stranded)

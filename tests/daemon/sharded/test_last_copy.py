@@ -25,6 +25,8 @@ from patchswarm.daemon.net import copy_query
 from patchswarm.daemon.net.dial_policy import DialPolicy
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.stored import read_gossip
+from patchswarm.daemon.trainer.transport.channel import Channel
+from patchswarm.daemon.trainer.transport.messages import NO_JOB, HandOff, Stranded
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, Head
 
 TRAINER = """
@@ -94,6 +96,31 @@ def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet,
     own_fleet.check(last, "s", 2, run.truth[2])
     last.stop()
     assert not leaves(last)
+
+
+def test_the_last_host_does_not_count_on_a_trainer_node_that_has_handed_off(own_fleet, tmp_path):
+    run = Run(own_fleet, tmp_path)
+    run.reports(2, 2, None)
+    with Channel(run.trainer.client.socket, "s", WAIT_S, job=NO_JOB) as channel:
+        assert channel.call(HandOff(), Stranded).version is None
+    assert not leaves(run.hosts[0])
+
+
+@pytest.mark.extended
+def test_a_damaged_copy_does_not_count(own_fleet, tmp_path):
+    run = Run(own_fleet, tmp_path)
+    (host,) = run.hosts
+    wipe(run.trainer)
+    run.reports(2, None, None)
+    for chunk in (host.home / "chunks").glob("*/*"):
+        if chunk.stat().st_size > 8192:  # the snapshot, from which it could be repaired
+            chunk.unlink()
+    (weights,) = (host.home / "slots" / "s").glob("v*/model.safetensors")
+    with weights.open("r+b") as file:
+        file.seek(SIZE // 2)
+        file.write(b"damage")
+    assert any(each.bad for each in host.client.verify("s"))
+    run.reports(None, None, None)
 
 
 @pytest.mark.extended

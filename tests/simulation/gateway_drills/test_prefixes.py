@@ -32,6 +32,9 @@ async def test_a_session_keeps_its_prefix_up_to_its_age(run, has_delta):
     assert await run.ask(session="s", min_cache_version=5) == (7, 7, 5)
     assert await run.ask(session="s", body={"extra_key": "other"}) == (7, 7, 7)
     assert await run.ask(session="s", min_cache_version=6) == await run.ask(session="s") == (7, 7, 7)
+    for _ in range(3):
+        await run.step(has_delta=has_delta)
+    assert await run.ask(session="s", min_cache_version=1) == (10, 10, 10)
 
 
 @drill(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..chain.shortest_path import plan_route
-from ..chain.snapshot_policy import size_of
 from ..gossip.presence import Presence
 from ..gossip.state import Gossip
 from ..wire.manifest import Route, Transition
+from .shortest_path import plan_route
+from .snapshot_policy import size_of
 
 
 def bootstrap_chain(patches: Sequence[Transition], latest: bytes) -> tuple[Transition, ...]:

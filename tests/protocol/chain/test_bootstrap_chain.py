@@ -1,6 +1,6 @@
 """The chain that trainer nodes keep starts at the newest snapshot."""
 
-from patchswarm.protocol.sharding.bootstrap_chain import bootstrap_chain
+from patchswarm.protocol.chain.bootstrap_chain import bootstrap_chain
 from patchswarm.protocol.wire.manifest import BlobRef, Route, Transition, TransitionPart
 
 
