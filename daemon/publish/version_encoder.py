@@ -179,7 +179,8 @@ class VersionEncoder:
         try:
             self._layout = await asyncio.to_thread(self._layout_ref)
             if register_only:
-                building, found = await owned(self._copy, lambda made: made[0].abort())
+                copied = await owned(self._copy, lambda made: made[0].abort())
+                building, found = copied
             else:
                 building, found = await self._encode()
         except BaseException:
