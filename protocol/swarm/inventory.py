@@ -224,7 +224,8 @@ class ChunkInventory:
         self._unsent_later.pop(attempt, None)
         self._unsent_new.pop(attempt, None)
         self._chunk_map.forget(patch)
-        for peer in self._peers.values():
+        # Announcements arrive in any order, so a patch that seems abandoned may return. Peers offer it only once.
+        for peer in self._peers.values() if patch.transition else ():
             peer.offers.forget(attempt)
         return patch
 

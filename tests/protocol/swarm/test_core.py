@@ -774,3 +774,17 @@ def test_the_metadata_of_a_failed_publish_stays_until_all_records_are_here():
     head.say(one.end())
     world.run(2)
     assert layout not in head.store
+
+
+def test_a_late_announcement_of_a_failed_publish_does_not_hide_the_offers_of_the_next():
+    world = World()
+    head, member = world.fleet(a=1)
+    world.until(lambda: bool(member.peers()))
+    failed, version = world.draft(head, chunks=2), world.draft(head, chunks=8)
+    head.begin(version)
+    head.send_pages(version)
+    world.run(1)
+    member.swarm.downloader.learned(failed.opening, world.now_s)
+    member.act()
+    head.finish(version)
+    world.until(lambda: member.has(version), 20)
