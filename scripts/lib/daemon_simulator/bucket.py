@@ -22,8 +22,6 @@ class Store:
     def __init__(self, world: World) -> None:
         self.objects: dict[str, bytes] = {}
         self.failing = 0.0
-        self.grown_s = 0.0
-        """When the last new object was written."""
         self._world = world
 
     async def check(self) -> None:
@@ -42,8 +40,6 @@ class Store:
     async def put(self, path: str, data: bytes | bytearray, **_: object) -> None:
         """Write an object."""
         await self._travel()
-        if path not in self.objects:
-            self.grown_s = self._world.scheduler.now_s
         self.objects[path] = bytes(data)
         await self._travel()
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from patchswarm.daemon.client.client import Client
-
 from .fleet import Fleet
 from .machine import Machine
+from .scenario import Kind
 from .trainer import Trainer
 
 PATIENCE_S: Final = 150.0
 """Longer than the product's longest pause before a retry."""
-_QUIET_S: Final = 4.0
 
 
 def expect(fleet: Fleet, machine: Machine, version: int, rule: str, why: str) -> None:
@@ -86,16 +84,18 @@ def check_repair(fleet: Fleet, trainer: Trainer) -> None:
 
 def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
     """After all machines are lost, perhaps during the next upload, any backup and the mirror must give a version."""
-    world, began_s, version = fleet.world, fleet.world.scheduler.now_s, fleet.history.latest
+    world, version, is_single = fleet.world, fleet.history.latest, fleet.world.scenario.kind is Kind.SINGLE
 
-    def seems_mirrored() -> bool:
-        durability, node = getattr(fleet.head.status(), "durability", None), fleet.head.ask(Client.node)
-        if node is None or (durability and durability.after_hosts_lost != version):
+    def is_mirrored() -> bool:
+        if (status := fleet.head.status()) is None or (found := status.durability) is None:
             return False
-        is_quiet = world.scheduler.now_s > max(began_s, fleet.store.grown_s) + _QUIET_S
-        return is_quiet and not any("mirror" in each for each in node.problems)
+        return (found.after_one_loss if is_single else found.after_hosts_lost) == version
 
-    world.until(seems_mirrored, PATIENCE_S)
+    for host in fleet.hosts if is_single else ():  # so that only the mirror can make up for the head
+        world.network.reset(host.host)
+        fleet.remove(host)
+    world.scheduler.sleep(1)
+    why = "the head said that it is safe" if world.until(is_mirrored, PATIENCE_S) else "the mirror had time to get it"
     if world.chance(0.4):
         fleet.store.failing = world.random.choice((0, 0.2))
         trainer.model.step(0.3)
@@ -106,5 +106,5 @@ def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
     for machine in list(fleet.machines):
         fleet.remove(machine)
     fleet.restore()
-    expect(fleet, new_host(fleet), version, "mirror", "the mirror had time to get it")
+    expect(fleet, new_host(fleet), version, "mirror", why)
     world.count("checked: a backup and the mirror give the mirrored version")

@@ -86,7 +86,7 @@ def during(fleet: Fleet, fault: Fault, machine: Machine) -> Iterator[None]:
         nonlocal has_struck
         has_struck = True
         disarm()
-        world.count("fault inside a file operation", f"{machine}, {operation.split()[0]}")
+        world.count("fault inside a file operation", f"{machine}, {operation.split(maxsplit=1)[0]}")
         fault(fleet, machine)
         if world.scheduler.process.code is not None:
             world.scheduler.block()

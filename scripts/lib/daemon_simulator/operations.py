@@ -32,11 +32,11 @@ def publish(fleet: Fleet, trainer: Trainer) -> None:
         world.scheduler.sleep(world.random.choice((0, 0, 0.6)))
 
 
-def publish_too_early(fleet: Fleet, trainer: Trainer) -> None:
-    """Publish a checkpoint that is still being written, as often as a script would try."""
+def fail_to_publish(fleet: Fleet, trainer: Trainer) -> None:
+    """Publish a few times while the checkpoint is still being written, or while a rank dies."""
     trainer.model.step(0.01)
     for _ in range(fleet.world.random.randint(2, 4)):
-        if not trainer.prepare() or trainer.publish(is_still_written=True):
+        if not trainer.prepare() or trainer.publish(is_doomed=True):
             return
 
 
@@ -207,7 +207,7 @@ def _lose(fleet: Fleet, lost: list[Machine]) -> None:
     if not lost:
         return
     world, history = fleet.world, fleet.history
-    durability = getattr(fleet.head.status(), "durability", None)
+    durability = status.durability if (status := fleet.head.status()) else None
     for machine in lost:
         world.count(f"{machine.role} is lost", machine)
         fleet.remove(machine)
@@ -225,7 +225,7 @@ def _lose(fleet: Fleet, lost: list[Machine]) -> None:
 
 INTERRUPTIBLE: Final[dict[Operation, int]] = {
     publish: 0,  # each story sets this
-    publish_too_early: 3,
+    fail_to_publish: 3,
     roll_back: 2,
     pin: 4,
     pull: 2,

@@ -62,5 +62,5 @@ class Rank:
 
     def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], _deadline: float) -> list[int]:
         """Check that no shards need exchanging."""
-        assert not (sends or receives)
+        assert not {*sends, *receives}
         return []

@@ -14,13 +14,14 @@ import sys
 import threading
 import time
 import typing
-from collections import defaultdict
+from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping
 from concurrent.futures import Future
 from functools import cache, lru_cache, partial, reduce
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any, Final, NoReturn
+from weakref import WeakValueDictionary
 
 import msgspec
 import numba
@@ -101,6 +102,21 @@ def install(world: World, store: Store) -> None:
     _capture_logs(world)
 
 
+class _OwnCache(UserDict[object, object]):
+    """A global cache of each process. A shared one would supply a layout that a daemon has lost."""
+
+    def __init__(self, world: World) -> None:
+        self._scheduler = world.scheduler
+        self._caches: dict[object, WeakValueDictionary[object, object]] = defaultdict(WeakValueDictionary)
+
+    @property
+    def data(self) -> Any:  # type: ignore[override]
+        return self._caches[self._scheduler.process]
+
+    def valuerefs(self) -> Any:
+        return self.data.valuerefs()
+
+
 def _surroundings(world: World, store: Store) -> dict[str, object]:
     def nothing(*_: object, **__: object) -> None:
         pass
@@ -131,6 +147,9 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "daemon.trainer.collective.distributed": RANK.get,
         "daemon.trainer.link.Link": lambda _: RANK.get(),
         "daemon.trainer.sharded.exchange._copied_on_host": lambda *_: False,  # as for any array, but without torch
+        "protocol.wire.layout._in_memory": _OwnCache(world),
+        "storage.checkpoint.reader._layouts": _OwnCache(world),
+        "storage.checkpoint.reader._parsed": _OwnCache(world),
         "storage.cgroup.free_memory_bytes": lambda: 32 << 30,
         "storage.files.Files.boot_id": boot_id,
         "storage.files.Files.memory_bytes": lambda _: 64 << 30,

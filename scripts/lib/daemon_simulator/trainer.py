@@ -104,17 +104,19 @@ class Trainer:
             fleet.remove(node)
         self.nodes, self._published = [], (0, [])
 
-    def publish(self, *, is_still_written: bool = False) -> int:
+    def publish(self, *, is_doomed: bool = False) -> int:
         """Publish the model, after `prepare`. Return the acknowledged version, or 0."""
         world, history, nodes = self._world, self._fleet.history, self.nodes
         label = history.attempt(self.model.weights)
         if len(nodes) > 1:
             how, ranks = "shards", self._start_ranks(label)
-        elif is_still_written or self._has_saved_files != world.chance(0.1):
-            how, ranks = "files", [self._start_saved(label, is_still_written=is_still_written)]
+        elif self._has_saved_files != world.chance(0.1):
+            how, ranks = "files", [self._start_saved(label)]
         else:
             how, ranks = "tensors", self._start_ranks(label)
         world.note("**", f"{label} publishes {how} on {', '.join(map(str, nodes))}")
+        if is_doomed:
+            nodes[-1].disk.after(world.random.randrange(12), lambda _: self._spoil(ranks[-1], how))
         results = [node.wait(rank, _PUBLISH_S).result for node, rank in zip(nodes, ranks, strict=True)]
         if (result := next(filter(None, results), None)) is None:
             self.failure = nodes[0].failure
@@ -151,7 +153,7 @@ class Trainer:
             processes[-1].at_exit.append(rank.close)
         return processes
 
-    def _start_saved(self, label: str, *, is_still_written: bool) -> Process:
+    def _start_saved(self, label: str) -> Process:
         world, history, node = self._world, self._fleet.history, self.nodes[0]
         history.files[label] = checkpoint(self.model.weights)
         for name, data in history.files[label].items():
@@ -159,13 +161,12 @@ class Trainer:
             (self._saved / name).write_bytes(data)
         version = 2000 * len(history.weights) if world.scenario.has_sparse_numbers else None
         publish = partial(Client(node.socket).publish, self._saved, stream=STREAM, label=label, version=version)
-        process = world.spawn(node.host, "rank", publish, PATCHSWARM_JOB=self._job)
+        return world.spawn(node.host, "rank", publish, PATCHSWARM_JOB=self._job)
 
-        def write(_operation: str) -> None:
-            if process.code is None:
-                world.count("checkpoint changes during its publish")
-                os.utime(min(self._saved.glob("*.safetensors")), (1, 1))
-
-        if is_still_written:
-            node.disk.after(world.random.randrange(12), write)
-        return process
+    def _spoil(self, rank: Process, how: str) -> None:
+        if rank.code is None and how == "files":
+            self._world.count("checkpoint changes during its publish")
+            os.utime(min(self._saved.glob("*.safetensors")), (1, 1))
+        elif rank.code is None:
+            self._world.count("rank dies", rank.host.name)
+            self._world.scheduler.end(rank)

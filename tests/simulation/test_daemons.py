@@ -1,0 +1,67 @@
+"""Whole daemons keep their promises under the faults of a fixed set of seeds. See docs/internals/simulator.md."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
+"""Cheap seeds that do the most together. If they miss a part of `EXPECTED`, add a seed whose trace has it."""
+MORE_SEEDS = ((4, 19, 21, 23, 30, 34, 69), (82, 93, 101, 106, 110, 179, 436))
+EXPECTED = {
+    "trainer: one process on the head",
+    "trainer: sharded with a rank on the head",
+    "trainer: trainer nodes with a publish token",
+    "publish of files",
+    "publish of tensors",
+    "publish of shards",
+    "publish fails",
+    "job is requeued",
+    "train exits with 0",
+    "rollback",
+    "leave",
+    "restore",
+    "only the head is left",
+    "engine applies a delta",
+    "power cut",
+    "kill -9",
+    "full disk",
+    "partition",
+    "host is lost",
+    "fault inside a file operation",
+    "checked: a new host gets what was promised",
+    "checked: a pin is readable",
+    "checked: a backup and the mirror give the mirrored version",
+}
+
+
+def simulate(tmp_path, *seeds):
+    """Return the traces and the counts of seeds that break no rule."""
+    line = [sys.executable, "-P", "-m", "daemon_simulator.command", "--json", tmp_path / "found", "--seed", *seeds]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    ended = subprocess.run(list(map(str, line)), env=environment, stdout=subprocess.PIPE, text=True, check=False)
+    found = json.loads((tmp_path / "found").read_text())
+    assert found["failures"] == {}, "replay a seed with scripts/simulate_daemons --seed N"
+    assert (ended.returncode, found["seeds"]) == (0, len(seeds))
+    return ended.stdout.splitlines()[:-1], found["counts"]
+
+
+def test_the_quick_seeds_break_no_rule_and_do_all_that_they_should(tmp_path):
+    _, counts = simulate(tmp_path, *SEEDS)
+    assert EXPECTED - counts.keys() == set()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seeds", MORE_SEEDS)
+def test_more_seeds_break_no_rule(tmp_path, seeds):
+    _, counts = simulate(tmp_path, *seeds)
+    assert counts["checked: publishing works, and all hosts follow"] >= len(seeds)
+
+
+def test_a_seed_gives_the_same_trace_in_another_process_and_after_another_seed(tmp_path):
+    alone, counts = simulate(tmp_path, 126)
+    both, _ = simulate(tmp_path, 103, 126)
+    assert counts["publish of shards"]
+    assert both[-len(alone) :] == alone
