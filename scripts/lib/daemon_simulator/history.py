@@ -58,8 +58,9 @@ class History:
         """Check a node's status, and return the version that it has committed, or 0."""
         if (status := machine.status()) is None:
             return 0
-        for each in filter(None, (status.head, status.current)):
-            self.signed(each.version, each.manifest)
+        for each in (status.head, status.current):
+            if each is not None:
+                self.signed(each.version, each.manifest)
         if status.current is None:
             return 0
         self.commit(machine, status.current.version)

@@ -181,7 +181,7 @@ def _thresholds(scenario: Scenario) -> dict[str, object]:
     return values
 
 
-@ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64)
+@ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_int64)  # type: ignore[untyped-decorator]
 def _receive(descriptor: int, address: int, size: int, _flags: int) -> int:
     """recv(2) for the kernels, which would otherwise block the one thread that is awake."""
     system.Poll().register(descriptor, select.POLLIN).poll()

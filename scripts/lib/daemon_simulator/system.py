@@ -118,7 +118,7 @@ class _EventLoop(asyncio.SelectorEventLoop, _Simulated):
     def __init__(self) -> None:
         self._sockets, self._process, numbers = _Selector(), self.scheduler.process, itertools.count()
         super().__init__(self._sockets)
-        self.set_task_factory(lambda loop, work, **options: _Task(work, next(numbers), loop=loop, **options))  # type: ignore[arg-type]
+        self.set_task_factory(lambda loop, work, **options: _Task(work, next(numbers), loop=loop, **options))
         self._process.at_exit.append(self._keep_tasks)
 
     def _keep_tasks(self) -> None:
@@ -129,7 +129,7 @@ class _EventLoop(asyncio.SelectorEventLoop, _Simulated):
         if self._sockets.waiting is not None:
             self.scheduler.wake(self._sockets.waiting)
 
-    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:
+    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
         self._process.signals[sig] = partial(self.call_soon_threadsafe, callback, *args)
 
 
@@ -260,7 +260,7 @@ def _sockets(scheduler: Scheduler, network: Network) -> Replacements:
     methods: dict[str, Callable[..., object]] = {
         "__init__": create,
         "bind": lambda self, to: network.bind(self.fileno(), to[1]) if type(to) is tuple else real.bind(self, to),
-        "listen": lambda self, *backlog: network.names(self.fileno()) or real.listen(self, *backlog),
+        "listen": lambda self, *backlog: None if network.names(self.fileno()) else real.listen(self, *backlog),
         "connect": lambda self, to: network.connect(self.fileno(), to) if type(to) is tuple else real.connect(self, to),
         "getsockname": lambda self: names[0] if (names := network.names(self.fileno())) else real.getsockname(self),
         "getpeername": lambda self: names[1] if (names := network.names(self.fileno())) else real.getpeername(self),
