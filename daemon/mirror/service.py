@@ -106,6 +106,7 @@ class MirrorService:
                 for url in [url for url in running if is_changed or url not in wanted]:
                     running[url].cancel()
                     await asyncio.wait([running.pop(url)])
+                    self._withdraw_url()  # its writer may have announced it again before it ended
                 for stream, url in before.items():
                     if url and (is_changed or url != used.get(stream)):
                         self.context.driver.mirror_holds(stream, frozenset())

@@ -97,7 +97,7 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         assert await tab.run("location.hash") == ""  # a copied address must not carry the token
         tab.complaints.clear()
 
-        for step, summary in enumerate(["v1,1 of 1,1 of 1,0,0", "v2,0 of 1,1 of 1,1,0"]):
+        for step, summary in enumerate(["v1,1 of 1,1 of 1,0,0,v1,v1", "v2,0 of 1,1 of 1,1,0,v2,v2"]):
             await publish(head, root, step)
             streams = {STREAM: ServedVersion(epoch=1, version=1)}
             member.node.service.hosts.register("g", Registration(url="http://127.0.0.1:1", streams=streams, ttl_s=600))

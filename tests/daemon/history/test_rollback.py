@@ -45,7 +45,8 @@ class Run:
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.setpriority", lambda *_: None)  # on busy cores, a snapshot would wait for minutes
     return Run(tmp_path)
 
 

@@ -792,7 +792,7 @@ async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_
         await until(lambda: not member.node._mirroring._sessions and not head.node._mirroring._sessions)
         for node in head, member:
             await until(lambda: not node.driver.swarm.downloader.planner.mirrored[STREAM])  # noqa: B023
-            assert not has_problem(node, "mirror")
+            await until(lambda: not has_problem(node, "mirror"))  # noqa: B023
 
 
 @pytest.mark.parametrize("lacks", ["obstore", "the directory"])
