@@ -125,10 +125,10 @@ async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_p
     await publish(head, root, 0)
     async with tab_of_chromium() as tab:
         await tab.open(address_of(head))
-        await tab.until(f"{SUMMARY} === 'v42,2 of 3,3 of 3,1,0'")
+        await tab.until(f"{SUMMARY} === 'v42,2 of 3,3 of 3,1,0,nothing,v1'")
         await check_layout(tab, tmp_path / "3")
         fleet = fleet_of(200)
-        await tab.until(f"{SUMMARY} === 'v42,189 of 198,194 of 198,9,2'")
+        await tab.until(f"{SUMMARY} === 'v42,189 of 198,194 of 198,9,2,nothing,v1'")
         await check_layout(tab, tmp_path / "200")
         assert [row[3] for row in await tab.run(CELLS.format("fleet"))] == ["v39"] * 4 + ["v41"] * 5 + ["v42"] * 3
         await tab.run("document.querySelector('#more').click()")
