@@ -181,7 +181,15 @@ class Bootstrap:
             return False
         names = {self._copier.target()} - {b""} if self._copier.is_skipped() else self._copier.offered()
         newest = max(map(self._copier.order, names), default=(0, 0))
-        return newest > self._served() and self._replica.schedule.rebuilding is None
+        return newest > self._served() and self._replica.schedule.rebuilding is None and not self._goes_back()
+
+    def _goes_back(self) -> bool:
+        """Whether the copy would be older than a version that this node has committed and lost, and so be refused."""
+        mark = self._replica.slots.mark
+        if self._replica.on_demand or not mark.is_above(self._served()):
+            return False
+        target = self._copier.target()
+        return bool(target) and mark.is_above(self._copier.order(target))
 
     def _is_stuck(self) -> bool:
         latest, cost = self._driver.swarm.gossip.head(self._stream), self._driver.view.chain_bytes_left(self._stream)

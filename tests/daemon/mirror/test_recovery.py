@@ -33,6 +33,7 @@ from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.publish.window_encoder import WindowEncoder
+from patchswarm.daemon.replica.bootstrap import Bootstrap
 from patchswarm.daemon.sharded import assembly
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.transport.messages import Begin, Granted
@@ -197,6 +198,24 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
             (root / "away").rename(place.folder)
         await mirrored_up_to(head, 1)
         assert await published(head, root, 2) == 2
+
+
+async def test_a_restored_head_copies_no_version_from_before_its_backup(root, place, loss, monkeypatch):
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
+    monkeypatch.setattr(restore_guard, "STALL_S", 0.0)
+    await publish_more(loss.head, root, 0)
+    with monkeypatch.context() as patched:
+        refuse_puts(patched, "")
+        async with Single(*loss.head).running() as head:
+            await published(head, root, 1)
+    loss.back_up()
+    async with loss.restored() as head, Single(*a_member(root, *loss.head, place)).running() as host:
+        assert whole(root, 0, await host.committed(STREAM, 1))
+        joining = Bootstrap(head.node.replica(STREAM), head.driver)
+        await until(joining._copier.offered)
+        assert not joining._can_join()
+        assert await published(head, root, 2) == 3
+        assert whole(root, 2, await host.committed(STREAM, 3))
 
 
 async def test_deleting_a_stream_frees_a_full_store(root, place, loss, monkeypatch):
