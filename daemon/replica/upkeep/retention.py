@@ -357,7 +357,7 @@ class Retention:
             held |= {each.target for each in known if each.order in described}
             earlier = self._described.get(stream, set()) | self._unfetched(stream, known, gone)
             earlier -= {each.attempt for each in here} | pinned
-            await finish(self._remove(stream, gone + [each for each in known if each.attempt in earlier], held))
+            await self._remove(stream, gone + [each for each in known if each.attempt in earlier], held)
 
     def _unfetched(self, stream: str, known: Sequence[Transition], gone: Sequence[Transition]) -> set[bytes]:
         """Return the publish IDs of the patches that have only metadata here, and are no newer than a deleted step."""
@@ -378,7 +378,7 @@ class Retention:
         patches = self._driver.swarm.downloader.inventory.patches
         named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
         try:
-            count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)
+            count = await finish(asyncio.to_thread(delete_chunks, self._store, gone, kept, named))
         finally:
             for each in gone:
                 self._driver.forget_chunks(each.attempt)

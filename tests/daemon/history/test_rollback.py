@@ -185,3 +185,16 @@ async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_aga
         await call(head, "rollback", 4)
         assert files_of((await head.committed("qwen", 6)).path) == run.truth[4]
         assert len(snapshots(head)) == 1
+
+
+async def test_retention_survives_records_that_expire_while_it_deletes(root, run, monkeypatch):
+    async with head_of(root) as head:
+        await run.publish(head, 3)
+        retention, patches = head.node._chores._retention, head.driver.swarm.downloader.inventory.patches
+        here = head.driver.view.complete("qwen")
+        (old,) = (each for each in here if each.version == 2)
+        names = [name for name, _ in patches[old.attempt].chunks.values()]
+        asyncio.get_running_loop().call_soon(monkeypatch.delitem, patches, old.attempt)
+        await retention._delete(head.node.replicas["qwen"], here, [old], set(), set())
+        assert names
+        assert not any(map(head.store.has, names))
