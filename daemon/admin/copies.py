@@ -50,7 +50,7 @@ class Copies:
         if own and (newest := max(own)) > (elsewhere or (-1, -1)):
             return (
                 f"this node may have the only copy of {own[newest]} {newest[1]} of {stream}; "
-                "keep its daemon running until another online node or the mirror has that version"
+                "start another host or set mirror.url on the head, and keep this daemon running until the copy is made"
             )
         for pin in sorted(list_pins(self.inventory.home / "pins", stream), key=lambda pin: pin.version):
             if pin.epoch > deleted and (pin.epoch, pin.version) != elsewhere:

@@ -27,7 +27,7 @@ from ..pki.identity import Identity
 from ..replica.replica import Replica
 from .bases import remember_base
 from .context import PublishContext, signed
-from .restore_guard import wait_for_metadata, wait_for_peers
+from .restore_guard import Backup, wait_for_metadata, wait_for_peers
 from .snapshots import Snapshots
 from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
@@ -235,7 +235,12 @@ class Publisher:
         head = self._context.driver.swarm.gossip.head_header(stream)
         if head is None or head.epoch != record.epoch:
             return None
-        return (mark.epoch, mark.version) if mark is not None else (0, 0)
+        made = (mark.epoch, mark.version) if mark is not None else (0, 0)
+        if made < (head.epoch, head.version) and stream in self._context.driver.swarm.downloader.planner.seeding:
+            backup = Backup.of(self._context.catalog)
+            if backup and made <= backup.latest.get(stream, (0, 0)):  # it has no copy to fetch, so the records suffice
+                return head.epoch, head.version
+        return made
 
     def is_publishing(self, stream: str) -> bool:
         """Whether a publish is under way."""

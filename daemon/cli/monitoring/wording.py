@@ -30,8 +30,10 @@ def durability(state: Durability) -> str:
     """Say which version would survive the loss of machines."""
     if state.available is None:
         return "neither this node, a connected one nor the mirror is known to have a whole version"
-    one, hosts = ("nothing" if n is None else f"version {n}" for n in (state.after_one_loss, state.after_hosts_lost))
-    return f"{one} would survive the loss of any one machine, and {hosts} that of all hosts and trainer nodes"
+    one, hosts = ("no version" if n is None else f"version {n}" for n in (state.after_one_loss, state.after_hosts_lost))
+    text = f"{one} is safe from the loss of any one machine; "
+    text += f"{hosts} is safe from the loss of all hosts and trainer nodes"
+    return f"{text} (see mirror.url)" if state.after_hosts_lost is None else text
 
 
 def files(state: StreamFiles) -> str:

@@ -87,7 +87,7 @@ def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet,
     assert leaves(first)
     wipe(vanished)
     run.reports(2, None, None)
-    assert "s: nothing would survive the loss of any one machine" in run.head.command("status").stdout
+    assert "s: no version is safe from the loss of any one machine" in run.head.command("status").stdout
     with DaemonAddress(run.head.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
         lines = set(answer.read().decode().splitlines())
     for loss, version in ("none", 2.0), ("one_machine", -1.0), ("hosts", -1.0):
