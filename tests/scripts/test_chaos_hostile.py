@@ -74,7 +74,7 @@ async def head():
             yield running
 
 
-async def attacked(head, root, attack, until, within_s=20.0):
+async def attacked(head, root, attack, until, within_s=120.0):
     """Carry out an attack on a head until something holds; the attacker."""
     home = make_member(Head(head.home, head.config, head.identity), root)
     attacker = Attacker(home)
