@@ -106,6 +106,8 @@ class UndoLog:
                 remove_file(self._files, self.overflow_path)
                 overflow = Journal(self.overflow_path, self._files)
                 try:
+                    if self.durable:  # a journal that names a missing file cannot be rolled back
+                        sync_folder(self._files, self.overflow_path.parent)
                     self._journal.append([Touched(str(self.overflow_path), 0, 0, _CONTINUED)])
                 except BaseException:
                     overflow.remove()
