@@ -55,11 +55,11 @@ class Fleet:
             self.world.fail("progress", f"{arguments[0]} fails on {machine}: {process.error}")
         return process.output.strip()
 
-    def join(self, role: Role = Role.HOST) -> Machine | None:
+    def join(self, role: Role = Role.HOST, *, on_demand: bool | None = None) -> Machine | None:
         """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`."""
         world, machine = self.world, Machine(self.world, role)
         site = world.random.choice("ab") if role is Role.HOST and world.scenario.has_two_sites else "a"
-        machine.is_on_demand = role is Role.HOST and world.chance(0.7)
+        machine.is_on_demand = role is Role.HOST and (world.chance(0.7) if on_demand is None else on_demand)
         options = ["--site", site, *(["--rebuild", "on_demand"] if machine.is_on_demand else [])]
         if machine.command("join", self._token, "--listen", f"{machine.host.address}:7340", *options).code:
             machine.destroy()

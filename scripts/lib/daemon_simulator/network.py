@@ -12,6 +12,7 @@ import itertools
 import os
 import select
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -40,6 +41,8 @@ class Network:
     def __init__(self, scheduler: Scheduler, delay_s: float) -> None:
         self.hosts: dict[str, Host] = {}
         self.isolated: list[Host] = []
+        self.carry: Callable[[Host, bytes], list[bytes]] = lambda _sender, data: [data]
+        """Returns what arrives of a write. An empty piece ends the connection there."""
         self._scheduler = scheduler
         self._delay_s = delay_s
         self._names: dict[int, tuple[Address, Address]] = {}
@@ -116,7 +119,7 @@ class Network:
                 self._readable.unregister(descriptor)
             if not end.other.arriving:
                 self._scheduler.call_later(self._delay_s * (0.5 + self._scheduler.random.random()), self._send, end)
-            end.other.arriving.append(data)
+            end.other.arriving.extend(self.carry(end.host, data))
         self._scheduler.watch(self._readable.fileno(), select.POLLIN, self._read)
 
     def _send(self, source: _End, waited_s: float = 0.0) -> None:

@@ -37,6 +37,9 @@ class Run:
 
     seed: int
     prepare: Callable[[], object] = lambda: None
+    scenario: Scenario | None = None
+    """With `tell`, it replaces what the seed would choose."""
+    tell: Callable[[Fleet], None] = story.tell
 
 
 def run_all(runs: Iterable[Run], jobs: int = 1) -> Iterator[Outcome]:
@@ -90,12 +93,12 @@ def _run(run: Run, folder: Path, writing: int) -> NoReturn:
         faulthandler.register(signal.SIGALRM, 2, chain=True)
         signal.alarm(_LIMIT_S)
         _stay_on_one_core()
-        world = World(run.seed, Scenario.of(run.seed), folder, report)
+        world = World(run.seed, run.scenario or Scenario.of(run.seed), folder, report)
         world.note("**", str(world.scenario))
         try:
             seams.install(world, store := Store(world))
             run.prepare()
-            story.tell(Fleet(world, store))
+            run.tell(Fleet(world, store))
         except Exception as error:
             world.crash("simulator", "the story", error)
         world.finish()
