@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.timeout(900)
+
 SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 """Cheap seeds that do the most together. If they miss a part of `EXPECTED`, add a seed whose trace has it."""
 MORE_SEEDS = ((4, 19, 21, 23, 30, 34, 69), (82, 93, 101, 106, 110, 179, 436))

@@ -160,6 +160,7 @@ def search(put_back):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("put_back", BUGS)
+@pytest.mark.timeout(900)
 def test_a_seed_fails_with_the_bug_and_passes_without_it(put_back):
     environment = os.environ | ENVIRONMENT | {"PYTHONPATH": os.pathsep.join(sys.path)}
     assert (
