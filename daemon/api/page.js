@@ -113,7 +113,7 @@ function showSummary(fleet, status, hosts) {
     engines.some(host => host.engine)
       ? share("Hosts serving it", engines, host => host.engine && !host.behind, "loaded in the engine")
       : fact("Hosts serving it", NONE, "soft", "no gateway reports"),
-    share("Hosts that committed it", online, host => host.lag === 0, "need no further download"),
+    share("Committed on hosts", online, host => host.lag === 0, "need no further download"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
     fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
     ...(status.durability ? [
