@@ -58,6 +58,23 @@ class Source(Protocol):
         """Count chunk bytes sent to a peer."""
 
 
+class _Unconfirmed:
+    """The requests whose chunks were written to a connection last. A peer awaits no more than MAX_SERVING."""
+
+    def __init__(self) -> None:
+        self._sent: deque[tuple[int, int]] = deque()
+        self._size_bytes = 0
+
+    def add(self, request: int, size_bytes: int) -> None:
+        while self._size_bytes > UNCONFIRMED_BYTES or len(self._sent) >= MAX_SERVING:
+            self._size_bytes -= self._sent.popleft()[1]
+        self._sent.append((request, size_bytes))
+        self._size_bytes += size_bytes
+
+    def __iter__(self) -> Iterator[int]:
+        return (request for request, _ in self._sent)
+
+
 class PeerUploader:
     """One peer's upload queues. The three `run_*` methods drain them as tasks of that peer."""
 
@@ -131,7 +148,7 @@ class PeerUploader:
         The last chunks written to a broken connection may not have arrived, so their requests are all rejected. The
         peer ignores the rejects for chunks that it has, and requests the others again.
         """
-        unconfirmed: deque[tuple[int, int]] = deque()
+        unconfirmed = _Unconfirmed()
         gone = asyncio.ensure_future(connection.gone.wait())
         try:
             while connection in self._peer.lanes:
@@ -143,7 +160,7 @@ class PeerUploader:
                     await self._over_connection(connection, request, name, unconfirmed)
         finally:
             gone.cancel()
-        for request, _ in unconfirmed if not self._is_stopping else ():  # on shutdown, the Bye ends all requests
+        for request in unconfirmed if not self._is_stopping else ():  # on shutdown, the Bye ends all requests
             self._peer.send(Reject(request, Reason.BUSY))
 
     async def run_secure(self) -> None:
@@ -170,16 +187,14 @@ class PeerUploader:
                 self._secure.put_nowait(self._plain.get_nowait())
 
     async def _over_connection(
-        self, connection: DataConnection, request: int, name: bytes, unconfirmed: deque[tuple[int, int]]
+        self, connection: DataConnection, request: int, name: bytes, unconfirmed: _Unconfirmed
     ) -> None:
         with self._handing_over():
             chunk = await self._source.open(name)
             self._answer(request, None if chunk is None else chunk.size)
             self._source.chunk_left(self._peer, name)  # reported at the start, so that the next waiting peer is served
             if chunk is not None:
-                unconfirmed.append((request, chunk.size))
-                while sum(size for _, size in unconfirmed) > UNCONFIRMED_BYTES + chunk.size:
-                    unconfirmed.popleft()
+                unconfirmed.add(request, chunk.size)
                 slow_rate = max(int(chunk.size / CHUNK_S / len(self._peer.lanes or [connection])), LEAST_RATE)
                 connection.slow_rate = slow_rate if self._source.gives_way(self._peer, name) else 0
                 with contextlib.closing(chunk):
