@@ -28,6 +28,8 @@ from ..runtime.file_lock import alone
 FORMAT: Final = 1
 _FORMAT_LINE: Final = "patchswarm home "
 TOKENS: Final = ("token", "token-publish", "token-admin")
+TERM: Final = "term"
+"""The file that orders the homes of one head."""
 RESTORED: Final = "restored"
 """Marks a home that was restored from a backup and has not published since."""
 WATCH: Final = "watch"

@@ -1,0 +1,119 @@
+"""Keep the term that orders the homes of one head, which all have the same keys.
+
+The home that `init` made has term 0. A restored one takes the Unix time of its first start, in microseconds, so that it
+outranks the earlier homes even if the mirror has lost their terms. A head that sees a later term is replaced for good.
+Clocks decide only which head goes on. The claims in the mirror keep version numbers unique whatever the clocks say.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import structlog
+
+from ..config.home import TERM, write_private
+from ..errors import HomeError, RefusedError, UnreachableError
+
+_log: Final = structlog.get_logger(__name__)
+
+_SPREAD_US: Final = 1000  # keeps two homes that start together from taking one term
+
+
+class ReplacedError(RefusedError):
+    """Another home of this head has taken over."""
+
+
+class TermFile(msgspec.Struct, frozen=True):
+    """What a home stores about its term. No backup holds it."""
+
+    term: int = 0
+    is_new: bool = False
+    """The home was restored, and has neither written its term to a mirror nor signed a version."""
+    takes_over: bool = True
+    """If not, the home acts as a copy of the first one, as it did up to 0.4.0."""
+    replaced_by: int = 0
+    fenced_at: tuple[str, ...] = ()
+    """The mirrors whose head object may promise to know all version numbers."""
+
+
+def begin_term(home: Path, *, takes_over: bool) -> None:
+    """Have a restored home take a new term when it starts. With a fence, it takes over in any case."""
+    write_private(home / TERM, msgspec.json.encode(TermFile(is_new=True, takes_over=takes_over)))
+
+
+def began(term: int) -> str:
+    """Return the time at which a term began, for messages."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(term // 10**6))
+
+
+class Term:
+    """This home's term. `changed` is called when `number` rises. Raises HomeError if its file is damaged."""
+
+    def __init__(self, home: Path, changed: Callable[[], None] = lambda: None, *, is_fenced: bool = False) -> None:
+        self._path, self._changed = home / TERM, changed
+        self.replaced = asyncio.Event()
+        try:
+            self.stored = msgspec.json.decode(self._path.read_bytes(), type=TermFile)
+        except FileNotFoundError:
+            self.stored = TermFile()
+        except (OSError, msgspec.DecodeError) as error:
+            raise HomeError(f"{self._path}: {error}", remedy="restore a backup into an empty home") from None
+        if self.stored.replaced_by:
+            self.replaced.set()
+        elif self.stored.is_new and not self.stored.term:
+            self.store(term=_after(int(time.time() * 1e6)), takes_over=self.stored.takes_over or is_fenced)
+
+    @property
+    def number(self) -> int:
+        """The term that this home shows to its peers and the mirror."""
+        return self.stored.term if self.stored.takes_over else 0
+
+    def see(self, term: int) -> None:
+        """React to the term of another home of this head."""
+        if not term or self.replaced.is_set():
+            return
+        if term <= self.stored.term:
+            self.take_over()
+        elif self.stored.is_new and term > time.time() * 1e6 + _SPREAD_US:  # an earlier head, whose clock was ahead
+            self.store(term=_after(term), takes_over=True)
+            self._changed()
+        else:
+            self.replaced.set()
+            self.store(replaced_by=term)
+
+    def take_over(self) -> None:
+        """Stop acting as a copy of the first home."""
+        if not self.stored.takes_over:
+            self.store(takes_over=True)
+            self._changed()
+
+    def require(self) -> None:
+        """Raise UnreachableError if this head is replaced, so that the caller tries again and finds the new one."""
+        if self.replaced.is_set():
+            raise UnreachableError("this head was replaced, and is stopping", remedy="use the new head")
+
+    def error(self) -> ReplacedError:
+        """Return the error with which a replaced head ends."""
+        return ReplacedError(
+            f"this head was replaced by one that started from its backup at {began(self.stored.replaced_by)}",
+            remedy=f"its data stays in {self._path.parent}; to move the head back, restore a backup into an empty home",
+        )
+
+    def store(self, **changes: Any) -> None:
+        """Change fields of `stored`. They hold for this process even if the disk is full."""
+        before, self.stored = self.stored, msgspec.structs.replace(self.stored, **changes)
+        try:
+            if self.stored != before:
+                write_private(self._path, msgspec.json.encode(self.stored))
+        except (OSError, HomeError) as error:
+            _log.error("cannot store this head's term", reason=str(error))
+
+
+def _after(term: int) -> int:
+    return term + 1 + secrets.randbelow(_SPREAD_US)
