@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from .files import Files, sync_folder
+from .limits import affordable_threads
 
 _FEW: Final = 8
 _THREADS: Final = 16
@@ -33,7 +34,7 @@ def sync_all(files: Files, paths: Sequence[str], size_bytes: int) -> None:
         for path in paths:
             files.stat(Path(path))
     else:
-        with ThreadPoolExecutor(_THREADS, "sync") as pool:
+        with ThreadPoolExecutor(min(_THREADS, affordable_threads()), "sync") as pool:
             list(pool.map(partial(sync_folder, files), paths))
 
 

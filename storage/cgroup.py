@@ -46,6 +46,15 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
     return min(quotas, default=None)
 
 
+def tasks(root: Path = Path("/")) -> list[tuple[int, int]]:
+    """Return the limit and the current number of threads, for each cgroup of the process that limits them."""
+    found = []
+    for directory, _ in _groups(root, "pids"):
+        with contextlib.suppress(OSError, ValueError):  # missing, or "max"
+            found.append((int((directory / "pids.max").read_text()), int((directory / "pids.current").read_text())))
+    return found
+
+
 def _groups(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
     """Yield the directories whose limits apply to this process, and whether each belongs to cgroup v1."""
     try:

@@ -81,7 +81,7 @@ def _renew(path: Path, ended: threading.Event, *, in_slot: bool) -> None:
             times = (ctypes.c_long * 4)(0, _UTIME_NOW, 0, _UTIME_OMIT)  # `os.utime` cannot leave the mtime alone
             ctypes.CDLL(None).utimensat(_AT_FDCWD, os.fsencode(path), times, _AT_SYMLINK_NOFOLLOW)
         elif is_old and stat.S_ISREG(found.st_mode):
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
+            with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
                 file.read(1)
         if stat.S_ISDIR(found.st_mode) and not ended.is_set():
             in_slot = in_slot or (path / _SLOT_STATE).exists()

@@ -7,17 +7,19 @@ secret name, so the folder is as private as before. It is gone after a reboot, a
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import secrets
 import shutil
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from .cgroup import free_memory_bytes
+from .cleaners import protected
 from .errors import NoSpaceError
 from .files import Files, make_folders, remove_tree
 
@@ -70,12 +72,22 @@ class RamFolder:
 
     def belongs_in_ram(self, size_bytes: int, held_bytes: int) -> bool:
         """Return where a folder should be that holds `held_bytes` and is about to hold `size_bytes`."""
+        return self.lacking_bytes(size_bytes, held_bytes) <= 0
+
+    def lacking_bytes(self, size_bytes: int, held_bytes: int) -> float:
+        """Return how much more room `belongs_in_ram` needs, which is infinite if room is not the obstacle."""
         if self.is_in_ram:
-            return self.room_bytes() >= 3 * size_bytes - min(held_bytes, 2 * size_bytes)
-        if size_bytes < MIN_BYTES or self.path.is_symlink() or self.room_bytes() < SPARE * max(size_bytes, held_bytes):
-            return False
+            return 3 * size_bytes - min(held_bytes, 2 * size_bytes) - self.room_bytes()
+        if size_bytes < MIN_BYTES or self.path.is_symlink():
+            return math.inf
         make_folders(Files(), self.path)
-        return not (Files().is_in_memory(self.path) or self.path.is_mount() or _outlives_job())
+        if Files().is_in_memory(self.path) or self.path.is_mount() or _outlives_job():
+            return math.inf
+        return SPARE * max(size_bytes, held_bytes) - self.room_bytes()
+
+    def size_bytes(self) -> int:
+        """Return the size of the folder's content."""
+        return sum(path.lstat().st_size for path in self.path.rglob("*"))
 
     def is_costly(self, size_bytes: int) -> bool:
         """Return whether a folder of this size is worth a warning, because it is large and on a disk."""
@@ -110,7 +122,7 @@ class RamFolder:
 
     def check_disk(self) -> None:
         """Raise NoSpaceError unless the disk has room for the folder, and a little more."""
-        size_bytes = sum(path.lstat().st_size for path in self.path.rglob("*"))
+        size_bytes = self.size_bytes()
         if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.01:
             raise NoSpaceError(f"{self.path.parent} has {free_bytes} bytes free, too few for {size_bytes} from RAM")
 
@@ -135,11 +147,11 @@ class RamFolder:
             raise
 
     def _claim(self, outer: Path) -> None:
-        """Lock the folder against `free_orphans` in another container, from which the link cannot be seen."""
+        """Lock the folder against cleaners, and against `free_orphans` in a container that cannot see the link."""
         self._unlock()
-        descriptor = os.open(outer, os.O_RDONLY | os.O_CLOEXEC)
-        self._unlock = weakref.finalize(self, os.close, descriptor)
-        fcntl.flock(descriptor, fcntl.LOCK_SH)
+        protection = ExitStack()
+        protection.enter_context(protected(outer))
+        self._unlock = weakref.finalize(self, protection.close)
 
 
 def free_orphans() -> None:

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from ...storage import errors as storage
 from ...storage.checkpoint.completeness import IncompleteCheckpointError
+from ...storage.limits import exhaustion
 from ..client.errors import (
     BadSourceError,
     BodyTooLargeError,
@@ -71,6 +72,8 @@ def as_local(error: Exception) -> LocalError | None:
     """The problem that `error` stands for, or None for one that nobody foresaw: a bug, to be logged as such."""
     if isinstance(error, LocalError) and not isinstance(error, InProcessError):
         return error
+    if lack := exhaustion(error):
+        return LocalError(f"in the daemon: {lack}", remedy=_SAID)
     if isinstance(error, storage.LeaseGoneError):
         return LeaseGoneError(str(error), remedy=_SAID, voided=isinstance(error, storage.LeaseVoidedError))
     if isinstance(error, storage.StorageError):

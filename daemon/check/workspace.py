@@ -15,6 +15,7 @@ from typing import Final
 
 from ...storage.checkpoint.completeness import find_problem
 from ...storage.checkpoint.reader import Source, scan
+from ...storage.cleaners import protected
 from ...storage.errors import StorageError
 from ..config.units import format_size
 from ..errors import BadInputError, reason
@@ -42,7 +43,7 @@ def temporary_folder(parent: Path) -> Iterator[Path]:
     except OSError as error:
         raise BadInputError(f"cannot make a temporary folder in {parent}: {reason(error)}") from None
     try:
-        with (folder / "new.lock").open("w") as lock:
+        with protected(folder), (folder / "new.lock").open("w") as lock:
             with contextlib.suppress(OSError):  # without locks, no other check takes the folder for abandoned
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 Path(lock.name).rename(folder / _LOCK)

@@ -13,7 +13,9 @@ from typing import Any
 import click
 
 from ... import __version__
+from ...storage.limits import exhaustion
 from ..errors import DaemonError, Exit, reason, table
+from ..runtime.allocator import fit_limits
 from ..runtime.descriptors import raise_open_file_limit
 from ..runtime.signals import unwinding
 from . import sections
@@ -64,6 +66,8 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
         error = known.exceptions[0]
     if isinstance(error, DaemonError):
         return " ".join(str(error).split()), error.exit
+    if lack := exhaustion(error):
+        return lack, Exit.UNEXPECTED
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":  # a path that has to be stored or sent
         line = error.object[error.object.rfind("\n", 0, error.start) + 1 :].partition("\n")[0]
         return f"{line!a} is not valid UTF-8; choose another name", Exit.BAD_INPUT
@@ -99,6 +103,7 @@ def main() -> None:
     'patchswarm COMMAND --help' explains a command. Every option can also be set in the environment, as
     PATCHSWARM_<COMMAND>_<OPTION>.
     """
+    fit_limits(runs_programs=click.get_current_context().invoked_subcommand in {"serve", "train", "check"})
 
 
 main.add_section("Get started, in this order", check, setup.init, setup.daemon, setup.invite, serve, route)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.dtypes import NUMPY, TORCH
+from ...storage.limits import usable_threads
 from ..errors import BadInputError
 from .delta import Changed, Delta
 from .tensors import storage_shape
@@ -165,7 +165,7 @@ def apply_delta(
     body, reduce = delta.body, all_reduce if delta.relative and world > 1 else None
     if delta.relative and reduce is None and (name := next((each for each in dims if each in delta), None)):
         raise BadInputError(f"tensor {name!r} is sharded, so one rank cannot check it alone: pass all_reduce")
-    with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
+    with ThreadPoolExecutor(threads or usable_threads(4)) as pool:
         try:
             writes = _writes(state_dict, delta, rank, world, dims, ignore_missing=ignore_missing)
             if base is not None:

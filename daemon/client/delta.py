@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from numpy.typing import NDArray
 from ...protocol import mapped_delta
 from ...protocol.dtypes import BITS, SAFETENSORS_DTYPES, WIDTHS, Kind
 from ...protocol.safetensors import LENGTH_BYTES, HeaderError, Place, decode_header, header_length
+from ...storage.limits import usable_threads
 from ...storage.parallel import for_each
 from .errors import ConnectionLostError, LocalError
 
@@ -257,7 +257,7 @@ class Delta(Mapping[str, Changed]):
 
 def reader_threads(changes: int) -> int:
     """Return how many threads a reader uses for so many changes."""
-    return max(1, min(MAX_READER_THREADS, len(os.sched_getaffinity(0)), changes // THREAD_CHANGES))
+    return usable_threads(min(MAX_READER_THREADS, changes // THREAD_CHANGES))
 
 
 def buffer_for(size_bytes: int | None) -> NDArray[np.uint8]:

@@ -18,6 +18,7 @@ from typing import IO, Final
 from ...protocol.errors import LayoutError
 from ...protocol.wire.file_digest import FileHasher
 from ...protocol.wire.layout import check_path
+from ...storage.limits import usable_threads
 from ..errors import BadInputError, reason
 from .connection import DaemonAddress, read_json, stream_path
 from .errors import ConnectionLostError, LocalError, StorageFailedError
@@ -65,7 +66,7 @@ def pull_files(
 
 def _in_threads(copy: Callable[[FileInfo], None], files: Sequence[FileInfo], writer: _Writer) -> None:
     """Copy files in several threads, while the caller's reports the progress. The first error stops them all."""
-    with ThreadPoolExecutor(min(os.cpu_count() or 1, _MOST_THREADS), "pull") as pool:
+    with ThreadPoolExecutor(usable_threads(_MOST_THREADS), "pull") as pool:
         try:
             running = {pool.submit(copy, file) for file in files}
             while running:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 import numpy as np
 
+from ...storage.limits import usable_threads
 from ..errors import BadInputError
 from .schemas import TensorSums
 
@@ -41,7 +41,7 @@ def check_sums(
 
     on_device = {name for name in names if str(getattr(state_dict[name], "device", "cpu")) != "cpu"}
     here = [name for name in names if name not in on_device]
-    with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
+    with ThreadPoolExecutor(threads or usable_threads(4)) as pool:
         found = pool.map(differs, here)
         wrong = sorted(filter(differs, on_device))  # in this thread, which has the caller's stream
         wrong += [name for name, is_wrong in zip(here, found, strict=True) if is_wrong]

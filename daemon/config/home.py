@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ...storage.cleaners import protected
 from ..errors import HomeError, InUseError, reason
 from ..runtime import home_holder
 from ..runtime.file_lock import alone
@@ -146,12 +147,15 @@ class Home:
                 self._abandon(created)
                 raise
 
+    def obstacles(self) -> list[str]:
+        """Return the entries that keep a new home from being made here. Raises OSError."""
+        names = {path.name for path in self.root.iterdir() if not path.name.endswith(".tmp")}
+        return sorted(names - _OWN_NAMES - _VOLUME_NAMES)
+
     def _check_free(self) -> None:
         if self.is_initialised():
             raise HomeError(f"{self.root}: already a home; choose another --home, or delete this one first")
-        names = {path.name for path in self.root.iterdir() if not path.name.endswith(".tmp")}
-        foreign = sorted(names - _OWN_NAMES - _VOLUME_NAMES)
-        if foreign:
+        if foreign := self.obstacles():
             raise HomeError(f"{self.root}: not empty (holds {foreign[0]!r}) and not a home; choose another --home")
 
     def _abandon(self, created: bool) -> None:
@@ -165,7 +169,7 @@ class Home:
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Lock the home. Raises InUseError naming the holder. The kernel releases the lock on any exit."""
+        """Lock the home, also against cleaners. Raises InUseError naming the holder. Any exit releases the lock."""
 
         def unusable(error: OSError) -> HomeError:
             return HomeError(f"{self.lock_file}: cannot open and lock it: {reason(error)}")
@@ -176,7 +180,11 @@ class Home:
             pid = os.pread(handle, 32, 0).decode(errors="replace").strip() or "unknown"
             return InUseError(f"{self.root}: in use by process {pid}{where}; stop it first, or choose another --home")
 
-        with alone(self.lock_file, unusable=unusable, taken=taken) as handle, home_holder.holding(self.root):
+        with (
+            alone(self.lock_file, unusable=unusable, taken=taken) as handle,
+            home_holder.holding(self.root),
+            protected(self.root),
+        ):
             os.ftruncate(handle, 0)
             os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
             self.return_to_owner()

@@ -5,6 +5,7 @@ The copy is a safetensors file in memory. A folder links to it, so that an engin
 
 from __future__ import annotations
 
+import contextlib
 import json
 import mmap
 import os
@@ -18,6 +19,7 @@ from pathlib import Path
 import torch
 
 from ...protocol.safetensors import LENGTH_BYTES
+from ...storage.cleaners import protected
 from .checkpoint import DTYPE_NAMES, formats_of
 from .placement.layout import Checkpoint
 from .placement.tracing import Axis, Placement
@@ -43,6 +45,9 @@ class KeptCopy:
         text += b" " * (-len(text) % 8)
         self.folder = tempfile.mkdtemp(prefix="patchswarm-kept-")
         weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
+        protection = contextlib.ExitStack()
+        protection.enter_context(protected(Path(self.folder)))
+        weakref.finalize(self, protection.close)
         descriptor = os.memfd_create("patchswarm-kept", os.MFD_CLOEXEC)
         weakref.finalize(self, os.close, descriptor)
         with os.fdopen(descriptor, "wb", closefd=False) as file:

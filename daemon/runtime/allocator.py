@@ -2,18 +2,44 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
+import importlib
+import os
+import resource
+import threading
 from typing import Final
+
+from ...storage.limits import STACK_BYTES, affordable_threads, soft_limit, usable_threads
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
+_BLAS_THREADS: Final = "OPENBLAS_NUM_THREADS"
 
 KEPT_BYTES: Final = 32 * 1024 * 1024
 """So much that is free may stay with each of the allocator's arenas: what `Traffic` lets wait for the store."""
 
 LARGE_BYTES: Final = 8 * 1024 * 1024
 """What is as large as this comes from the system each time and goes back to it: twice the largest chunk."""
+
+
+def fit_limits(*, runs_programs: bool) -> None:
+    """Keep libraries from using up a tight limit on address space or threads. Call it before numpy is imported.
+
+    For each core, glibc reserves up to eight arenas of 64 MiB, and OpenBLAS starts a thread with 40 MiB that we never
+    use. With `runs_programs`, the environment stays as it is, because the user's trainer or engine inherits it.
+    """
+    if soft_limit(resource.RLIMIT_AS):
+        with contextlib.suppress(AttributeError):  # not glibc
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, min(affordable_threads(), 8 * usable_threads()))
+        threading.stack_size(STACK_BYTES)  # instead of `ulimit -s`, which clusters often raise
+    if affordable_threads() < len(os.sched_getaffinity(0)) and _BLAS_THREADS not in os.environ:
+        os.environ[_BLAS_THREADS] = "1"
+        if runs_programs:
+            importlib.import_module("numpy")
+            del os.environ[_BLAS_THREADS]
 
 
 def keep_freed() -> bool:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from ...storage.cgroup import cpu_quota, memory_limit_bytes
+from ...storage.limits import affordable_threads
 
 _PROCESS_BYTES: Final = 400 << 20
 """The memory that a child may reach."""
@@ -88,8 +89,8 @@ class Budget(NamedTuple):
 
     @classmethod
     def of_this_process(cls) -> Self:
-        """Return the budget that this process's CPU affinity and cgroup allow. It leaves half of the memory alone."""
-        cores, quota = len(os.sched_getaffinity(0)), cpu_quota()
+        """Return the budget that this process's affinity, cgroup and limits allow. It leaves half of the memory alone."""
+        cores, quota = min(len(os.sched_getaffinity(0)), affordable_threads()), cpu_quota()
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         memory = min(physical, memory_limit_bytes() or physical)
         return cls(cores, quota if quota is not None and quota < cores else None, memory // 2)

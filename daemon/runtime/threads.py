@@ -15,6 +15,8 @@ from queue import SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
+from ...storage.limits import waiting_threads
+
 P = ParamSpec("P")
 
 T = TypeVar("T")
@@ -80,7 +82,7 @@ class Reserved:
     """
 
     def __init__(self, name: str) -> None:
-        self._pool = ThreadPoolExecutor(thread_name_prefix=name)
+        self._pool = ThreadPoolExecutor(waiting_threads(), name)
 
     def do(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         """Call `work` in one of them."""

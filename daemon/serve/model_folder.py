@@ -22,6 +22,7 @@ import numpy as np
 from ...protocol.dtypes import FLOAT_FIELDS, Kind, width_bytes
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_weights, matches
 from ...storage.checkpoint.safetensors import file_regions, header_length
+from ...storage.cleaners import protected
 from ...storage.errors import StorageError
 from ..config.home import SERVE, Home
 from ..engines import tensor_names
@@ -39,6 +40,7 @@ def reserve(home: Home | None, stream: str) -> Iterator[Path]:
     root = home.root / SERVE if home else cache / "patchswarm" / SERVE / os.uname().nodename  # hosts may share it
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
+        stack.enter_context(protected(home.root if home else root))  # also while the daemon restarts
         for number in itertools.count():
             lock = os.open(root / f".{stream}.{number}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             stack.callback(os.close, lock)

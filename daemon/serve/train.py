@@ -18,6 +18,7 @@ from typing import IO, Final
 
 import structlog
 
+from ...storage.cleaners import protected
 from ...storage.errors import StorageError
 from ..client.aio_client import AsyncClient
 from ..client.daemon_address import SOCKET_NAME
@@ -89,6 +90,7 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if folder.stat().st_uid != os.geteuid() or folder.lstat().st_uid not in (0, os.geteuid()):
                 raise HomeError(f"{folder}: belongs to another user; choose another --dir")
+            files.enter_context(protected(folder))
             with (folder / "train.lock").open("a") as choosing:
                 fcntl.flock(choosing, fcntl.LOCK_EX)
                 chosen = choose()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import AbstractContextManager
 from functools import cached_property
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Self
 from ...protocol.wire.layout import Layout
 from ..errors import BaseDiffersError
 from ..files import Files
+from ..limits import usable_threads
 from ..verify import bad_blocks
 from .mapped_files import Bytes, RegionTable
 from .reader import Source, Stamp
@@ -86,7 +86,7 @@ def verify_base(
     """
     base = BaseSource(directory, layout, manifest, files or Files())
     try:
-        bad = bad_blocks(base, layout, digests, threads or os.cpu_count() or 1)
+        bad = bad_blocks(base, layout, digests, threads or usable_threads())
     except BaseException:
         base.close()
         raise

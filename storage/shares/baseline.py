@@ -91,9 +91,9 @@ class Baseline:
     def __init__(self, folder: Path, data: Path) -> None:
         self.folder = folder
         self._data = data
-        self._place = RamFolder(data)
+        self.place = RamFolder(data)
         with contextlib.suppress(OSError):  # the next publish reports it
-            self._place.open()
+            self.place.open()
         self.scratch = data / _SCRATCH
         """Takes the batches of a `ParentDraft`."""
         self.is_checked = False
@@ -113,7 +113,7 @@ class Baseline:
 
     def rewind(self, attempt: bytes) -> None:
         """Prepare to encode against the version with this publish id, undoing a publish that did not become it."""
-        self._place.heal()
+        self.place.heal()
         for folder in (self.folder, self._data):
             with named(folder):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -135,21 +135,28 @@ class Baseline:
         sums = next(_intact([state.sums]), None) if stored else None
         self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
 
-    def settle(self, model_bytes: int, nodes: int, *, may_use_ram: bool) -> None:
-        """After `rewind`, move the share to RAM if it fits, and otherwise to disk. Raises OSError."""
+    def sizes(self, model_bytes: int, nodes: int) -> tuple[int, int]:
+        """After `rewind`, estimate the share's bytes in the next version, and now."""
         held_bytes = min(len(self._checksums) * BATCH_BYTES, model_bytes)
         # `nodes` counts the head, which may have no rank. A share from as many nodes already reflects that.
         is_known = held_bytes and nodes == self.committed.nodes
-        size_bytes = max(held_bytes, model_bytes // (nodes if is_known else max(nodes - 1, 1)))
-        is_wanted = may_use_ram and self._place.belongs_in_ram(size_bytes, held_bytes)
-        if is_wanted != self._place.is_in_ram:
+        return max(held_bytes, model_bytes // (nodes if is_known else max(nodes - 1, 1))), held_bytes
+
+    def settle(self, model_bytes: int, nodes: int, *, may_use_ram: bool) -> None:
+        """After `rewind`, move the share to RAM if it fits, and otherwise to disk. Raises as `move` does."""
+        self.move(to_ram=may_use_ram and self.place.belongs_in_ram(*self.sizes(model_bytes, nodes)))
+
+    def move(self, *, to_ram: bool) -> None:
+        """Put the share in RAM or on disk, while nothing is encoded. Raises OSError and NoSpaceError."""
+        if to_ram != self.place.is_in_ram:
+            self.drop_cache()
             self._mapped, self._addresses = {}, {}
-            with self._place.moving() as switch:
+            with self.place.moving() as switch:
                 switch()
 
     def is_costly(self) -> bool:
         """After `settle`, return whether the step will rewrite a large share on a disk."""
-        return self._place.is_costly(len(self._checksums) * BATCH_BYTES)
+        return self.place.is_costly(len(self._checksums) * BATCH_BYTES)
 
     def prepare(self, state: State, index: ExtentIndex | None = None) -> None:
         """Record a finished part, and where its batches lie in its version."""
@@ -282,7 +289,7 @@ class Baseline:
     def destroy(self) -> None:
         """Delete everything."""
         self._mapped, self._addresses, self.pending, self.committed = {}, {}, State(), State()
-        self._place.free()
+        self.place.free()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
 

@@ -14,7 +14,6 @@ look up versions.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -25,6 +24,7 @@ from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import SlotGoneError, StorageError
 from ..files import Files
+from ..limits import usable_threads
 from .checks import Auditor, SlotVerifier
 from .disk.directories import Directories
 from .disk.page_cache import drop_pages
@@ -62,7 +62,7 @@ class SlotTable:
         self.stream = check_stream_name(stream)
         self.count = count
         self._files = files = files or Files()
-        self._threads = threads or os.cpu_count() or 1
+        self._threads = threads or usable_threads()
         self._lock = threading.RLock()
         self._directories = Directories(directory, stream, files, self._threads)
         self._book = LeaseBook(stream, catalog, self._directories.boot)

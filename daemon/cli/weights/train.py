@@ -134,7 +134,7 @@ def _is_usable(home: Home) -> bool:
     from ...pki.identity import Identity
 
     if not home.is_initialised():
-        return True
+        return not (home.root.exists() and home.obstacles())  # a cleaner may have left a part of it
     try:
         with home.lock():
             is_valid = Identity.load(home).not_after > dt.datetime.now(dt.UTC) + dt.timedelta(minutes=10)

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from ....storage.cgroup import cpu_quota
+from ....storage.limits import usable_threads
 from .device_memory import Memory
 from .devices import Devices
 from .sums.plan import ADDRESS, BEGIN, BITS, END, PLAN, ReadPlan, ReadPlans, Sums, by_target
@@ -25,7 +26,7 @@ from .sums.sweep import UNIT_COST, Cursor, Sweep
 from .table import ConversionKind, PlacementTable, Shape, merged, offsets
 from .tracing import Axis, Field, Indices
 
-THREADS: Final = max(1, min(8, len(os.sched_getaffinity(0)), int(cpu_quota() or os.cpu_count() or 1) // 8))
+THREADS: Final = usable_threads(min(8, int(cpu_quota() or os.cpu_count() or 1) // 8))
 """How many threads read the checkpoint. The eight ranks of a host do so at the same time."""
 _STEP_ELEMENTS: Final = 1 << 24
 _CAST_ELEMENTS: Final = 1 << 19

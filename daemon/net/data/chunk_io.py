@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
@@ -16,6 +15,7 @@ import structlog
 from ....protocol.ids import digest
 from ....storage.chunk_store import ChunkFile, ChunkStore
 from ....storage.errors import ChunkCorruptError, StorageError
+from ....storage.limits import usable_threads
 from ...config.schema import Limits
 from ...runtime.threads import Workers
 from .data_connection import DataConnection
@@ -24,7 +24,7 @@ from .rate_limit import RateLimiter
 _log: Final = structlog.get_logger(__name__)
 
 _TIMER_SLACK_S: Final = 0.001
-_THREADS: Final = min(4, os.cpu_count() or 1)
+_THREADS: Final = usable_threads(4)
 """More threads than cores would only contend for the GIL."""
 
 WAITING_BYTES: Final = 32 * 1024 * 1024

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from ....storage.cleaners import protected
 from ...errors import InUseError, reason
 from ...gateway.update.links import Links, make_private
 
@@ -28,6 +29,7 @@ def reserve(name: str, engine: str) -> Iterator[Links]:
     with contextlib.ExitStack() as stack:
         try:
             make_private(root)
+            stack.enter_context(protected(root))
             lock = stack.enter_context(own.open("a"))
             fcntl.flock(lock, fcntl.LOCK_SH)
             if any(each != own and _is_locked(each) for each in root.glob(".*.lock")):

@@ -15,6 +15,7 @@ from ....protocol.safetensors import LENGTH_BYTES, parse_header
 from ....protocol.wire.layout import Placed, Role
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
+from ....storage.limits import usable_threads
 from ...client.client import Client
 from ...client.errors import UnknownStreamError, UnknownVersionError
 from ...client.schemas import LeaseInfo
@@ -23,7 +24,7 @@ from ..errors import StagingError
 from ..tensors.shard_writer import write_at
 from .format import DeltaError, Index, Unpacker, folder_name, new_hasher, number_of, pieces, read_index
 
-THREADS: Final = min(8, os.cpu_count() or 1)
+THREADS: Final = usable_threads(8)
 """Tensors at once. Unpacking, XOR and checksums let go of the interpreter's lock."""
 
 

@@ -8,7 +8,6 @@ will.
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from typing import Final
 from ....protocol import ids
 from ....storage.checkpoint.file_kinds import is_index, is_weights, matches
 from ....storage.checkpoint.reader import scan
+from ....storage.limits import usable_threads
 from ....storage.verify import block_digests
 from .checkpoint_folders import FolderState, natural
 from .watcher_state import Done
@@ -42,7 +42,7 @@ def sample(folder: FolderState) -> str:
 def content_of(checkpoint: Path) -> str:
     """Return the `VersionInfo.content` of a version with these files. Reads them all. Raises StorageError, OSError."""
     with scan(checkpoint) as source:
-        return ids.digest(block_digests(source, len(os.sched_getaffinity(0)))).hex()
+        return ids.digest(block_digests(source, usable_threads())).hex()
 
 
 def is_rewritten(folder: FolderState, done: Done, *, latest: bool) -> bool:
