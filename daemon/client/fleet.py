@@ -11,7 +11,7 @@ import msgspec
 
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
-from ...protocol.wire.reports import MAX_REACHED
+from ...protocol.wire.reports import MAX_REACHED, UpdateCall
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
 
@@ -64,6 +64,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """Time that the committed version spent in each stage here: publish, download, rebuild, load."""
     release: str | None = None
     """The version of patchswarm that its daemon runs; "older" if that is before 0.4.0, and null if it is not known."""
+    awaited_folder: str = ""
+    """The folder for which a trainer's update call waits there, unless the latest version will answer that call."""
 
 
 class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,6 +162,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     turn: Turn | None = None
     check: CheckResult | None = None
     """What the engine's own delta checks have found."""
+    calls: list[UpdateCall] = []
+    """The trainer's update calls that wait for a version that is not published."""
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from ...protocol.wire.reports import gateway_id
+from ...protocol.wire.reports import UpdateCall, gateway_id
 from ..client.aio_client import AsyncClient
 from ..client.errors import InvalidRequestError, LocalError, NotRunningError
 from ..client.fleet import Registration, ServedVersion
@@ -58,6 +58,7 @@ async def _register(client: AsyncClient, name: str, current: Registration) -> No
     """A daemon of an earlier release refuses the fields that it does not know, and names them."""
     later: dict[str, Any]
     for later in (
+        {"calls": []},
         {"problems": {}, "check": None},
         {"turn": None, "restarting": False},
         {"guest_port": 0},
@@ -82,12 +83,13 @@ async def keep_registered(
     guest_port: int = 0,
     early: bool = False,
     identified: Callable[[str], None] | None = None,
+    calls: Callable[[], list[UpdateCall]] = list,
 ) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
     Tunnels lead to `listen`, an IP:PORT, or to `guest_port` there. A failure is logged once and never stops the
     gateway. If it is started `early`, before its daemon, then it is no failure that the daemon does not run at first.
-    `identified` gets the gateway's ID before the fleet does.
+    `identified` gets the gateway's ID before the fleet does. `calls` returns the unanswered update calls.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), NotRunningError.slug if early else ""
     current = Registration(url=url, listen=listen, guest_port=guest_port)
@@ -100,7 +102,7 @@ async def keep_registered(
                     identified(gateway_id(bytes.fromhex((await client.node()).node), url).hex())
                     identified = None
             try:
-                await _register(client, name, current)
+                await _register(client, name, msgspec.structs.replace(current, calls=calls()))
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:

@@ -178,6 +178,7 @@ class _Role:
     status: Callable[[], Status]
     finished: Callable[[], Awaitable[None]]
     updater: Updater | None = None
+    calls: UpdateCalls | None = None
 
 
 @contextlib.asynccontextmanager
@@ -215,7 +216,15 @@ async def serve_gateway(
         identified = partial(role.app[HEALTH_HEADERS].__setitem__, ID_HEADER)
         registered = tasks.create_task(
             keep_registered(
-                client, url, role.status, gate, local, guest_port=guest_port, early=config.early, identified=identified
+                client,
+                url,
+                role.status,
+                gate,
+                local,
+                guest_port=guest_port,
+                early=config.early,
+                identified=identified,
+                calls=role.calls.unpublished if role.calls else list,
             )
         )
 
@@ -334,15 +343,15 @@ async def _leader(
         engine, gate, updater.pauses, proxy, partials, stream=config.stream, timeout_s=config.pause_timeout_s
     )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
+    calls = UpdateCalls(gate, followers, updater.limits, control, updater.delay)
     if config.wait_on_update_calls:
         app.middlewares.append(control.converge(right, saved, health_headers))
         tasks.create_task(control.run())
-        calls = UpdateCalls(gate, followers, updater.limits, control, updater.delay)
         calls.add_routes(app.router)
         if engine.name == "sglang" and config.stream:
             calls.add_checker(app.router, updater.verifier, tasks)
     app.router.add_route("*", "/{path:.*}", control.forward)
-    return _Role(app, status, finished, updater)
+    return _Role(app, status, finished, updater, calls)
 
 
 def _engine(config: GatewayConfig) -> Engine:

@@ -82,7 +82,9 @@ class FleetService:
         self._vouching = Vouching(driver, driver.catalog)
         self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
         name = config.name or socket.gethostname()
-        self._tree.local = LocalHost(identity.node_key, name, self._describe, self._wake, self.routing.reached)
+        self._tree.local = LocalHost(
+            identity.node_key, name, self._describe, self._wake, self.routing.reached, self._gateways.call
+        )
 
     # -- this host ------------------------------------------------------------------------------------------
 

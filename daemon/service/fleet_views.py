@@ -79,6 +79,7 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
         problem=next(filter(None, problems), ""),
         seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},
         release="older" if host.release == "" else host.release,
+        awaited_folder=host.call.folder if host.call and not lag(host.call.latest) else "",
     )
 
 

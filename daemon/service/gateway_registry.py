@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from ...protocol.wire.manifest import MAX_ENGINES, CheckResult, EngineState, Reload
-from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RELOAD, RESTART, GatewayReport, Order
+from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, UpdateCall
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
 from ..config.units import parse_address
@@ -29,6 +29,7 @@ class _Gateway:
     local: LocalGateway | None
     engine: EngineState | None
     check: CheckResult | None
+    calls: dict[str, UpdateCall]
 
 
 class GatewayRegistry:
@@ -79,6 +80,7 @@ class GatewayRegistry:
             _local(registration),
             registration.turn.state if registration.turn else None,
             registration.check,
+            {each.stream: each for each in registration.calls},
         )
         return {*before, *streams}
 
@@ -103,6 +105,10 @@ class GatewayRegistry:
     def refusal(self, stream: str) -> str:
         """Return why a gateway refused the stream's newest version, or ""."""
         return next((each.refusals[stream] for each in self._live().values() if stream in each.refusals), "")
+
+    def call(self, stream: str) -> UpdateCall | None:
+        """Return an update call that waits at one of the stream's gateways."""
+        return next((each.calls[stream] for _, each in sorted(self._live().items()) if stream in each.calls), None)
 
     def problems(self) -> list[str]:
         """Return what is wrong with each gateway or its engine."""

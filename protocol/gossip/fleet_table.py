@@ -10,7 +10,7 @@ from typing import Final
 
 from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
-from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, gateway_id
+from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, UpdateCall, gateway_id
 from .membership import said_at_s
 from .state import Gossip
 
@@ -41,6 +41,7 @@ class HostState:
     age_s: float
     release: str | None = None
     """As in `record`; None while that does not come from the daemon's latest start."""
+    call: UpdateCall | None = None
 
     @property
     def serving(self) -> Order | None:
@@ -69,6 +70,7 @@ class _Entry:
     received_s: float
     streams: dict[str, StreamReport]
     reached: dict[str, frozenset[bytes]] = field(default_factory=dict)
+    calls: dict[str, UpdateCall] = field(default_factory=dict)
 
 
 class FleetTable:
@@ -83,15 +85,19 @@ class FleetTable:
     def add(self, report: HostReport, streams: AbstractSet[str], now_s: float) -> None:
         """Store what a verified report says about `streams`."""
         old = self._entries.get(report.node)
-        kept, reached = (old.streams, old.reached) if old and old.latest.incarnation == report.incarnation else ({}, {})
+        if old is None or old.latest.incarnation != report.incarnation:
+            old = _Entry(report, now_s, {})
+        kept, reached, calls = old.streams, old.reached, old.calls
         kept.update((each.stream, each) for each in report.streams if each.stream in streams)
         for state in report.streams:
             reached.pop(state.stream, None)
+            calls.pop(state.stream, None)
+        calls.update((each.stream, each) for each in report.calls if each.stream in streams)
         for router in report.routers:
             if router.stream in streams:
                 starts = range(0, len(router.reached), REACHED_ID_BYTES)
                 reached[router.stream] = frozenset(router.reached[at : at + REACHED_ID_BYTES] for at in starts)
-        self._entries[report.node] = _Entry(report, now_s, kept, reached)
+        self._entries[report.node] = _Entry(report, now_s, kept, reached, calls)
         self._asked[report.node] = report.incarnation
         self._deadlines.pop(report.node, None)
 
@@ -100,6 +106,7 @@ class FleetTable:
         for entry in self._entries.values():
             entry.streams.pop(stream, None)
             entry.reached.pop(stream, None)
+            entry.calls.pop(stream, None)
 
     def begin_round(self, now_s: float) -> None:
         """Expect an answer from every node that can report. A restarted node gets a new deadline."""
@@ -154,7 +161,8 @@ class FleetTable:
             if node in heard_s:
                 age_s = now_s - heard_s[node]
             release = None if (entry and restarted) or record.unlisted else record.release
-            hosts.append(HostState(node, name, record, report, source, online, age_s, release))
+            call = entry.calls.get(stream) if entry and online else None
+            hosts.append(HostState(node, name, record, report, source, online, age_s, release, call))
         return hosts
 
     def routers(

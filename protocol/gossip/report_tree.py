@@ -20,7 +20,16 @@ from ..swarm.effects import Effect, Send
 from ..swarm.peer import PeerState
 from ..wire.manifest import NodeRecord, Reload
 from ..wire.messages import Report, Subscribe
-from ..wire.reports import MAX_AWAITED, MAX_SUBSCRIBED, HostReport, Order, RouterReport, StreamReport, Subscription
+from ..wire.reports import (
+    MAX_AWAITED,
+    MAX_SUBSCRIBED,
+    HostReport,
+    Order,
+    RouterReport,
+    StreamReport,
+    Subscription,
+    UpdateCall,
+)
 from ..wire.serialization import pack
 from ..wire.signatures import peek, sign, verify
 from .fleet_table import FleetTable, HostState, RouterState
@@ -52,6 +61,7 @@ class LocalHost:
     updated: Callable[[], None]
     reached: Callable[[str], bytes | None] = lambda _stream: None
     """Returns `RouterReport.reached` for a stream that is routed here."""
+    call: Callable[[str], UpdateCall | None] = lambda _stream: None
 
 
 @dataclass(slots=True)
@@ -64,7 +74,7 @@ class _Branch:
     expires_s: float
     forwarded: dict[bytes, tuple[int, int]]  # node -> (round, serial) of its last report
     children: set[int]
-    sent: dict[str, tuple[StreamReport, bytes | None]] = field(default_factory=dict)
+    sent: dict[str, tuple[StreamReport, bytes | None, UpdateCall | None]] = field(default_factory=dict)
 
 
 class ReportTree:
@@ -250,10 +260,10 @@ class ReportTree:
         batch: list[StreamReport] = []
         size = 0
         for state in map(self.local.describe, streams):
-            reached = self.local.reached(state.stream)
-            if branch.sent.get(state.stream) != (state, reached):
-                branch.sent[state.stream] = state, reached
-                added = len(pack(state)) + len(reached or b"")
+            reached, call = self.local.reached(state.stream), self.local.call(state.stream)
+            if branch.sent.get(state.stream) != (state, reached, call):
+                branch.sent[state.stream] = state, reached, call
+                added = len(pack(state)) + len(reached or b"") + (len(pack(call)) if call else 0)
                 if batch and size + added > _BATCH_BYTES:
                     self._send(branch, batch, now_s)
                     batch, size = [], 0
@@ -266,11 +276,10 @@ class ReportTree:
         local, own, asked = self.local, self._gossip.nodes.get(self._me), branch.subscription
         if local is not None and own is not None:
             serial = self._next_serial()
-            sent = (branch.sent[each.stream] for each in states)
-            routers = tuple(RouterReport(state.stream, reached) for state, reached in sent if reached is not None)
-            report = HostReport(
-                asked.observer, asked.round, self._me, own.incarnation, serial, local.name, tuple(states), lost, routers
-            )
+            sent = [branch.sent[each.stream] for each in states]
+            routers = tuple(RouterReport(state.stream, reached) for state, reached, _ in sent if reached is not None)
+            news = tuple(states), lost, routers, tuple(call for _, _, call in sent if call)
+            report = HostReport(asked.observer, asked.round, self._me, own.incarnation, serial, local.name, *news)
             self._deliver(branch, report, Report(sign(report, local.key)), now_s)
 
     def _deliver(self, branch: _Branch, report: HostReport, message: Report, now_s: float) -> None:

@@ -72,6 +72,14 @@ class RouterReport(msgspec.Struct, frozen=True, array_like=True):
     reached: Annotated[bytes, msgspec.Meta(max_length=MAX_REACHED * REACHED_ID_BYTES)]
 
 
+class UpdateCall(msgspec.Struct, frozen=True, array_like=True):
+    """A trainer's call that waits at a gateway for `folder`, and that the version `latest` does not answer."""
+
+    stream: StreamName
+    folder: Text
+    latest: Order
+
+
 class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Asks every node to report these streams, now and whenever they change. Signed by the observer."""
 
@@ -99,3 +107,5 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Peers that reported through this node and have disconnected."""
     routers: Annotated[tuple[RouterReport, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
     """For those of `streams` that this node routes."""
+    calls: Annotated[tuple[UpdateCall, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
+    """At most one for each of `streams`."""

@@ -2,19 +2,24 @@
 
 Both tell each engine to pause, load a folder and resume. Behind a gateway the weights arrive through the stream,
 labelled with the folder's name, so no load call reaches the engine. `generation_control` serves the pause.
+
+A resumed run may name a folder that was published long ago. The fleet's reports carry such a call to `watch`, which
+publishes the folder again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
+from ....protocol.wire.reports import MAX_TEXT, UpdateCall
 from ...client.errors import LocalError
 from ..admission import AdmissionGate
 from ..drivers.limits import EngineLimits
@@ -22,7 +27,7 @@ from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from ..update.checks.verifier import EngineVerifier
 from ..update.follower import Follower
-from ..version_policy import Applied, Order
+from ..version_policy import Applied, Order, identity
 from .generation_control import GenerationControl
 from .request_body import read_call
 from .trainer_numbers import PRIME, SLIME, step_of, trainer_number
@@ -45,6 +50,7 @@ class _Call(msgspec.Struct):
 
     target_version: int | None = None
     weight_version: int | str | None = None
+    source_dir: str | None = None
     model_path: str | None = None
     weight_dir: str | None = None
     lora_path: str | None = None
@@ -55,7 +61,27 @@ class _Call(msgspec.Struct):
         version = self.weight_version if self.target_version is None else self.target_version
         if version is not None:
             return SLIME + str(version).zfill(6) if str(version).isdecimal() else str(version)
-        return PurePosixPath(self.model_path or self.weight_dir or self.lora_path or "").name
+        return self._path.name
+
+    @property
+    def folder(self) -> str:
+        """The version's folder as the trainer sees it, or only its name. A long path loses its beginning."""
+        path = str(self._path if self._path.name == self.label else PurePosixPath(self.source_dir or "", self.label))
+        return path if len(path) <= MAX_TEXT else path[-MAX_TEXT:].partition("/")[2]
+
+    @property
+    def _path(self) -> PurePosixPath:
+        return PurePosixPath(self.model_path or self.weight_dir or self.lora_path or "")
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiting:
+    """A call, the label of the one before it according to its router, and the latest version at its arrival."""
+
+    follower: Follower
+    call: _Call
+    previous: str
+    latest: Order
 
 
 class UpdateCalls:
@@ -78,6 +104,7 @@ class UpdateCalls:
         self._followers = followers
         self._limits = limits
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
+        self._waiting: list[_Waiting] = []
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Add the routes. Call this before adding the proxy's catch-all route."""
@@ -92,6 +119,15 @@ class UpdateCalls:
         """Answer SGLang's weights checker too."""
         self._checker = WeightsChecker(verifier, self._followers[""].target.stream, self._latest, tasks)
         router.add_post(CHECKER, self._checker.handle)
+
+    def unpublished(self) -> list[UpdateCall]:
+        """Return each stream's newest call, if the latest version will not answer it."""
+        newest = {each.follower.target.stream: each for each in self._waiting if each.call.label}
+        return [
+            UpdateCall(stream, each.call.folder, latest.order)
+            for stream, each in newest.items()
+            if each.follower.known and not self._answers(each, latest := identity(each.follower.known[0]))
+        ]
 
     async def _acknowledge(self, _request: web.Request) -> web.Response:
         message = "nothing to do: the gateway pauses the engine and separates its caches at each update"
@@ -111,7 +147,7 @@ class UpdateCalls:
             )
         follower = self._follower(call.lora_name)
         with self._control.trainer_waits() if self._control else contextlib.nullcontext():
-            applied = await self._wait(follower, call.label, request.headers.get(PREVIOUS_HEADER, ""))
+            applied = await self._wait(follower, call, request.headers.get(PREVIOUS_HEADER, ""))
         if self._checker:
             self._checker.updated()
         served = {
@@ -131,24 +167,34 @@ class UpdateCalls:
         return self._followers[adapter]
 
     async def _latest(self) -> Applied:
-        return await self._wait(self._follower(""), "", "")
+        return await self._wait(self._follower(""), _Call(), "")
 
-    async def _wait(self, follower: Follower, label: str, previous: str) -> Applied:
+    @contextlib.contextmanager
+    def _listed(self, waiting: _Waiting) -> Iterator[None]:
+        self._waiting.append(waiting)
+        try:
+            with self._gate.wanting(waiting.follower.target.stream):  # so that no reload waits for its turn
+                yield
+        finally:
+            self._waiting.remove(waiting)
+
+    async def _wait(self, follower: Follower, call: _Call, previous: str) -> Applied:
         """Without a label, wait for the stream's latest version."""
-        stream = follower.target.stream
+        stream, label = follower.target.stream, call.label
         with contextlib.suppress(LocalError):  # the stream may not exist yet
             await follower.look()
         # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
         latest = follower.head or (0, 0)
         applied, timeout_s = None, self._limits.load_s
-        with contextlib.suppress(TimeoutError), self._gate.wanting(stream):  # so that no reload waits for its turn
+        waiting = _Waiting(follower, call, previous, latest)
+        with contextlib.suppress(TimeoutError), self._listed(waiting):
             async with asyncio.timeout(timeout_s):
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
                     if applied and is_current and not label:
                         return applied
-                    if applied and is_current and self._answers(stream, label, previous, applied, latest):
+                    if applied and is_current and self._answers(waiting, applied):
                         self._answered[stream] = label, applied
                         return applied
                     if self._gate.stopping:
@@ -161,13 +207,18 @@ class UpdateCalls:
             raise UpdateTimeoutError(f"{late}; {why}", remedy="try again, or see patchswarm fleet")
         raise UpdateTimeoutError(late)
 
-    def _answers(self, stream: str, label: str, previous: str, applied: Applied, latest: Order) -> bool:
+    def _answers(self, waiting: _Waiting, applied: Applied) -> bool:
         """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""
-        last = self._answered.get(stream)
+        label, last = waiting.call.label, self._answered.get(waiting.follower.target.stream)
         if applied.label == label or last == (label, applied):
             return True
         wanted, served = step_of(label, PRIME), step_of(applied.label, PRIME)
         if wanted is None or served is None or served < wanted:
             return False
-        before = step_of(previous or (last[0] if last else ""), PRIME)
-        return applied.order > latest or (before is not None and before < wanted)
+        # The gateway may have missed calls, and so may a router that is one of several.
+        steps = (step_of(each, PRIME) for each in (waiting.previous, last[0] if last else ""))
+        before = max((each for each in steps if each is not None), default=wanted)
+        if before > wanted:  # the run has gone back, and steps that it abandoned may still be arriving
+            known = map(identity, waiting.follower.known)
+            return any(each.label == label and waiting.latest <= each.order < applied.order for each in known)
+        return before < wanted or applied.order > waiting.latest

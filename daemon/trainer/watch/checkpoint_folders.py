@@ -97,7 +97,7 @@ def look(directory: Path, match: str, marker: str, exclude: Sequence[str] = DEFA
     for entry in os.scandir(directory):
         hidden = entry.name.startswith(".") or any(fnmatch.fnmatchcase(entry.name, each) for each in _UNFINISHED)
         if not hidden and fnmatch.fnmatchcase(entry.name, match) and entry.is_dir():
-            sight = _state_of(Path(entry.path), marker, exclude)
+            sight = state_of(Path(entry.path), marker, exclude)
             if sight is not None:
                 found.append(sight)
     return sorted(found, key=lambda each: (each.written_ns, each.path.is_symlink(), each.age))
@@ -114,7 +114,7 @@ def why_nothing_matches(directory: Path, match: str) -> str | None:
     return None
 
 
-def _state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | None:
+def state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | None:
     """Stat a folder's files. Return None if it is empty or vanishes meanwhile."""
     seen = hashlib.sha256()
     newest, names = 0, {}

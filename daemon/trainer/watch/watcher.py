@@ -1,9 +1,13 @@
-"""Watch a trainer's output directory, and publish each finished checkpoint once, oldest first."""
+"""Watch a trainer's output directory, and publish each finished checkpoint once, oldest first.
+
+A checkpoint is published again only if it is written again, or if the trainer's update call waits for it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -21,6 +25,7 @@ from ...client.errors import (
     BadSourceError,
     ConnectionLostError,
     InvalidRequestError,
+    LocalError,
     NotRunningError,
     PublishBusyError,
     StorageFailedError,
@@ -37,6 +42,7 @@ from ..errors import StagingError
 from ..file_filter import DEFAULT_EXCLUDES
 from ..saved import Prepared, SavedCheckpoint
 from ..slime.reader import applied
+from .awaited import Awaited, most_awaited
 from .checkpoint_folders import (
     ACKNOWLEDGED,
     OFFERED,
@@ -45,6 +51,7 @@ from .checkpoint_folders import (
     SettleTimer,
     look,
     missing,
+    state_of,
     step_of,
     why_nothing_matches,
 )
@@ -63,6 +70,9 @@ PASSING: Final = (
     StagingError,
 )
 """Errors that are retried at the next poll."""
+_ASK_FLEET_S: Final = 1.0
+_SLIME_BASE: Final = "weight_v000000"
+"""What slime and miles ask for when they start or resume. It has no folder."""
 
 What = Literal["watching", "waiting", "retrying", "skipped", "published", "refused", "warning"]
 
@@ -140,6 +150,9 @@ class Watcher:
         self._unfinished: list[FolderState] = []
         self._misnamed: set[str] = set()
         self._is_starting = True
+        self._asked_s = -math.inf
+        self._refused: Path | None = None
+        """The folder that the waiting update call names, if publishing it again has failed."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Watch until `stop` is set, or the task is cancelled: what is being published is abandoned then."""
@@ -175,7 +188,7 @@ class Watcher:
             now, self._unfinished = self._clock(), []
             ready = [folder for folder in seen if await self._is_ready(folder, now)]
             if not ready:
-                return False
+                return await self._answer_call(seen)
             if await self._caught_up() is None:
                 return False
             versions = await self._versions()
@@ -249,6 +262,67 @@ class Watcher:
                 return await asyncio.to_thread(content_of, prepared.path)
         except (BadSourceError, BadInputError, StorageError, OSError):  # the publish says what is wrong
             return None
+
+    # -- resumed runs -----------------------------------------------------------------------------------------
+
+    async def _awaited(self) -> Awaited | None:
+        if self._clock() < self._asked_s + _ASK_FLEET_S:
+            return None
+        self._asked_s, awaited = self._clock(), None
+        with contextlib.suppress(LocalError):  # the stream is new, or the daemon is down or of the first release
+            awaited = most_awaited(await self._client.fleet(self._options.stream))
+        if awaited and awaited.path == self._refused:
+            return None
+        self._refused = None
+        return awaited
+
+    async def _answer_call(self, seen: list[FolderState]) -> bool:
+        """Publish the earlier step for which an update call waits, if any. Return whether to poll again at once."""
+        if (awaited := await self._awaited()) is None:
+            return False
+        label, options, record = awaited.path.name, self._options, self._record
+        folder = next((each for each in reversed(seen) if options.label_of(each.name) == label), None)
+        if not (await asyncio.to_thread(self._is_unchanged, folder) if folder else label == _SLIME_BASE):
+            return False
+        # prime-rl deletes the steps after the one from which it resumes, which bears out even a single host.
+        is_last_left = [folder] == seen[-1:] and record.latest is not None and record.history[record.latest].gone
+        waits = f"an update call waits for {awaited.path}"
+        if not (awaited.has_majority or is_last_left):
+            self._say_once("", "waiting", f"{waits} at only {awaited.hosts} of {awaited.total} hosts")
+        elif not await asyncio.to_thread(awaited.is_in, options.directory):
+            self._say_once("", "waiting", f"{waits}, which is not in {options.directory}")
+        elif await self._caught_up() and (versions := await self._versions()) and versions[0].label != label:
+            try:
+                await self._publish_again(folder, label, versions)
+            except PASSING:
+                raise
+            except (LocalError, BadInputError) as error:
+                self._refused = awaited.path
+                self._say(Event("refused", f"{waits}, which cannot be published again: {error}", label))
+            return True
+        return False
+
+    def _is_unchanged(self, folder: FolderState) -> bool:
+        """Look at a handled folder afresh, because the call may be for weights that were written since the poll."""
+        now = state_of(folder.path, self._options.marker, self._options.exclude)
+        done = self._record.history.get(folder.name)
+        return bool(now and done and done.outcome != "refused" and not is_rewritten(now, done, latest=False))
+
+    async def _publish_again(self, folder: FolderState | None, label: str, versions: Sequence[VersionInfo]) -> None:
+        """A delta applies only to its predecessor, so its weights come from the stream's history, as the base's do."""
+        if folder and not folder.delta:
+            result, source = await self._send(folder, label), folder.name
+        elif earlier := next((each for each in versions if each.label == label), None):
+            result = await self._client.rollback(self._options.stream, earlier.version, label=label)
+            source = f"version {earlier.version}"
+        else:
+            raise BadInputError("no version has its label", remedy=f"publish those weights with --label {label}")
+        if folder:
+            self._record.finish(
+                folder.name, _done(folder, outcome="published", epoch=result.epoch, version=result.version)
+            )
+        self._say(Event("warning", f"warning: the trainer has asked for {label}, so the fleet returns to {source}"))
+        self._say_published(folder.name if folder else label, result)
 
     # -- selecting ------------------------------------------------------------------------------------------
 
@@ -437,8 +511,10 @@ class Watcher:
         self._say(Event("published", text, folder.name, version.version))
 
     def _note_published(self, folder: FolderState, result: PublishResult) -> None:
-        name = folder.name
         self._record_published(folder, result)
+        self._say_published(folder.name, result)
+
+    def _say_published(self, name: str, result: PublishResult) -> None:
         patch, full = result.patch_bytes, result.full_bytes
         text = f"published {name} as version {result.version}: {patch / 1e6:.3f} MB of {full / 1e6:.3f} MB"
         self._say(Event("published", text, name, result.version, patch, full))

@@ -1,0 +1,45 @@
+"""Find the folder for which a trainer's update call waits, from the hosts' reports.
+
+A run that resumes need not write anything: it may just tell its engines to load an earlier folder again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...client.fleet import FleetStatus
+
+
+@dataclass(frozen=True, slots=True)
+class Awaited:
+    """A folder as the trainer names it, and at how many of the `total` rollout hosts a call waits for it."""
+
+    path: Path
+    hosts: int
+    total: int
+
+    @property
+    def has_majority(self) -> bool:
+        """Whether most hosts say so. The word of one must not take the others back to old weights."""
+        return 2 * self.hosts > self.total
+
+    def is_in(self, directory: Path) -> bool:
+        """Return whether the call means a folder of `directory`. Another run has folders with the same names.
+
+        If the trainer's path does not exist here, as with other mounts, its last two directory names decide.
+        """
+        if (named := self.path.parent).is_absolute():
+            with contextlib.suppress(OSError, ValueError):
+                return named.samefile(directory)
+        names = [each for each in named.parts if each not in ("/", "..")][-2:]
+        return not names or any(list(each.parts[-len(names) :]) == names for each in (directory, directory.resolve()))
+
+
+def most_awaited(fleet: FleetStatus) -> Awaited | None:
+    """Return the folder that the most hosts wait for, if any."""
+    hosts = [each for each in fleet.hosts if each.online and (each.gateways or each.role == "rollout")]
+    votes = Counter(each.awaited_folder for each in hosts if each.awaited_folder)
+    return next((Awaited(Path(folder), count, len(hosts)) for folder, count in votes.most_common(1)), None)
