@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -14,6 +15,7 @@ RELOADABLE: Final = frozenset(
         "limits.upload",
         "log.format",
         "log.level",
+        "mirror.fence",
         "mirror.poll_s",
         "mirror.url",
         "storage.retain_age_s",
@@ -44,9 +46,9 @@ def reload(running: Config, file: Config) -> Reload:
         changed = sorted({*changed, "storage.pending_share"})
     applied = [key for key in changed if key in RELOADABLE]
     config = running
-    for key in applied:
-        section, _, name = key.partition(".")
-        value = msgspec.structs.replace(getattr(config, section), **{name: after[key]})
+    for section, keys in groupby(applied, lambda key: key.partition(".")[0]):  # some are valid only together
+        values = {key.partition(".")[2]: after[key] for key in keys}
+        value = msgspec.structs.replace(getattr(config, section), **values)
         config = msgspec.structs.replace(config, **{section: value})
     return Reload(config, applied, [key for key in changed if key not in RELOADABLE])
 

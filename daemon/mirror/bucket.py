@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import re
 import secrets
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -21,11 +23,17 @@ from urllib.parse import unquote, urlsplit
 import obstore
 from obstore.store import ObjectStore, from_url
 
+from ...protocol.ids import digest
 from ...storage.errors import NoSpaceError
 from ...storage.files import Files, sync_folder, write_file
 from ..config.mirror_url import WEB, environment_problem
-from ..errors import DaemonError, Exit
 from ..runtime.threads import finish
+from .errors import AccessDeniedError, BucketError, NoConditionsError, NotThereError, TooLongError
+
+__all__ = ["AccessDeniedError", "Bucket", "BucketError", "Got", "NotThereError", "Revision", "TooLongError"]
+
+Revision = tuple[str, str]
+"""An object's ETag and version. S3 and Azure compare the first, and GCS the second."""
 
 CONNECT_TIMEOUT_S: Final = 10
 REQUEST_TIMEOUT_S: Final = 120
@@ -39,32 +47,6 @@ _CACHE_FOREVER: Final = "public, max-age=31536000, immutable"
 _REVALIDATE: Final = "no-cache"
 
 _STATUS: Final = re.compile(r"status code: (\d{3}[ A-Za-z]*)")
-
-
-class BucketError(DaemonError):
-    """A request to the store failed."""
-
-    remedy = "check mirror.url and the store's environment variables (docs/reference/mirror.md)"
-
-
-class NotThereError(BucketError):
-    """There is no object of this name."""
-
-    remedy = "wait until the head has filled the mirror, or check mirror.url"
-    exit = Exit.NOT_FOUND
-
-
-class AccessDeniedError(BucketError):
-    """The store denied access. S3 also answers so for a missing object, if the caller may not list the bucket."""
-
-    exit = Exit.REFUSED
-
-
-class TooLongError(BucketError):
-    """An object is longer than it may be."""
-
-    remedy = "check what else writes to this path"
-    exit = Exit.BAD_INPUT
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +134,61 @@ class Bucket:
             else:
                 caching = _CACHE_FOREVER if immutable else _REVALIDATE
                 await obstore.put_async(await self._open(), path, data, attributes={"Cache-Control": caching})
+
+    async def revision(self, path: str) -> Revision | None:
+        """Return what `swap` expects of an object, or None if it is missing. Raises BucketError."""
+        with contextlib.suppress(NotThereError), self._errors(path):
+            if self._scheme == "file":
+                return await asyncio.to_thread(self._file_revision, path)
+            meta = await obstore.head_async(await self._open(), path)
+            return meta["e_tag"] or "", meta["version"] or ""
+        return None
+
+    async def swap(self, path: str, data: bytes, expected: Revision | None) -> Revision | None:
+        """Write an object only if it is as `expected`, and return its new revision. Raises BucketError.
+
+        None means that the condition failed. The cause may be this very write, which obstore repeats after a 5xx.
+        """
+        with self._errors(path):
+            if self._scheme == "file":
+                return await asyncio.to_thread(self._swap_file, path, data, expected)
+            mode: Any = {"e_tag": expected[0], "version": expected[1]} if expected else "create"
+            try:
+                made = await obstore.put_async(
+                    await self._open(), path, data, mode=mode, attributes={"Cache-Control": _REVALIDATE}
+                )
+            except (obstore.exceptions.PreconditionError, obstore.exceptions.AlreadyExistsError):
+                return None
+            except Exception as error:
+                if isinstance(error, NotImplementedError) or "status code: 501" in str(error):
+                    raise NoConditionsError(f"{self.url}: the store has no conditional writes") from None
+                raise
+            return made["e_tag"] or "", made["version"] or ""
+
+    def _file_revision(self, path: str) -> Revision | None:
+        try:
+            return digest((self._require_directory() / path).read_bytes()).hex(), ""
+        except FileNotFoundError:
+            return None
+
+    def _swap_file(self, path: str, data: bytes, expected: Revision | None) -> Revision | None:
+        """Compare and write under a lock, since obstore has no conditional update of a file."""
+        with (self._require_directory() / "lock").open("ab") as lock:
+            deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+            while True:  # a blocking call would keep its thread for as long as the holder is frozen
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    if time.monotonic() > deadline_s:
+                        raise BucketError(f"{self.url}/lock: another head holds it") from None
+                    time.sleep(0.01)
+                except OSError as error:
+                    raise NoConditionsError(f"{self.url}: files cannot be locked: {error.strerror}") from None
+            if self._file_revision(path) != expected:
+                return None
+            self._put_file(path, data)
+            return digest(data).hex(), ""
 
     def _put_file(self, path: str, data: bytes | bytearray) -> None:
         """Write an object durably, which obstore does not. Its listings skip names that end in # and digits."""

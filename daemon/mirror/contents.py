@@ -140,6 +140,7 @@ class StreamContents:
         try:
             for name in names:
                 self.sizes.pop(name, None)
+            await self._context.driver.fence.check()  # they may be the chunks of a new head
             await self._bucket.delete(chunk_path(self._record, name) for name in names)
             for name in names:
                 self.unnamed.pop(name, None)

@@ -86,7 +86,7 @@ class RecoveryObjects:
         recovery = Recovery(own.node_id, tuple(objects), earlier, latest)
         if recovery != stored or not size_bytes:
             sealed = seal_recovery(recovery, place, (own.node_public_key, own.ca_public_key))
-            await self._bucket.put(self._path(place), sealed)
+            await self._driver.fence.put(self._bucket, self._path(place), sealed)
             self._stored[place] = recovery, len(sealed)
             self._damaged.pop(place, None)
         self._written_for[place] = state

@@ -235,7 +235,7 @@ class StreamMirror:
         beacon = self._gossip.beacons.get(self._stream)
         sealed = await asyncio.to_thread(seal_list, objects, record, secrets.token_bytes(NONCE_BYTES))
         async with self._index_lock:
-            await self._bucket.put(list_path(record), sealed)
+            await self._driver.fence.put(self._bucket, list_path(record), sealed)
         self.record, self._objects, self._index_bytes = record, objects, len(sealed)
         self._beacon_at = beacon[0].at if beacon else 0
 

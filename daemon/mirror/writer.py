@@ -224,6 +224,7 @@ class Writer:
 
     async def _recover(self) -> None:
         """Read the recovery objects, and store their numbers: only the first publish after a restore waits for them."""
+        await self._driver.fence.check()
         await self._recovery.read()
         self._has_recovered = False
         await finish(asyncio.to_thread(store_signed_before, self._context.catalog, dict(self._driver.signed_before)))
@@ -320,6 +321,7 @@ class Writer:
         self._driver.wants_snapshot.discard(stream)
         with contextlib.suppress(BucketError):  # a full store takes it only after the deletes
             await self._recovery.write(record)
+        await self._driver.fence.check()
         await self._bucket.delete([list_path(record)])
         names = (await audit.list_contents(self._bucket, record)).chunks
         await self._bucket.delete(chunk_path(record, name) for name in names)

@@ -44,11 +44,13 @@ from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
+from ..mirror.fence import Fence
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
 from ..pki.known_peers import stored_peers
 from ..pki.renewal import CertificateRenewal
+from ..pki.term import Term
 from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
 from .control_connection import Handshaker
 from .copy_query import CopyQueries
@@ -102,8 +104,9 @@ class SwarmDriver:
         self.identity = identity
         self.wants_snapshot: set[str] = set()
         """The streams whose mirror cannot reach the latest version with the chunks that the fleet still has."""
-        self.signed_before: dict[str, tuple[int, int]] = {}
-        """By stream, the last (epoch, version) that the mirror knows to have been signed, even if it lacks it."""
+        self.term = Term(identity.keys.parent, self._announce_soon, is_fenced=config.mirror.fence)
+        self.fence = Fence(config.mirror, identity, self.term, self.swarm.gossip, catalog)
+        self.signed_before = self.fence.signed_before
         self.peers = Peers(self.swarm, config, store, self._run_effects, self._spawn, local, self._on_renewal)
         self._store = store
         self._catalog = catalog
@@ -192,6 +195,7 @@ class SwarmDriver:
         earlier = self.swarm.gossip.nodes.get(self.node)
         if earlier is not None:  # signed before the restart
             self._record.supersede(earlier.serial)
+            self.term.see(earlier.term)
         self._announce_record()
 
     # -- local events ---------------------------------------------------------------------------------------
@@ -399,6 +403,9 @@ class SwarmDriver:
             self._announce_record()
 
     def _announce_record(self) -> None:
+        if self.term.replaced.is_set():
+            return  # earlier releases would take it for the new head's
+        self._record.term = self.term.number
         self._record.follow = tuple(self.swarm.settings.follow)
         self._record.seeding = tuple(sorted(self.swarm.downloader.planner.seeding))
         self._record_due = None
@@ -434,8 +441,12 @@ class SwarmDriver:
             case SiteFound(site):
                 self._record.site = site
                 self._announce_record()
-            case Rival(incarnation, serial, started_ms, stopped):
-                self.renewal.rival(incarnation, serial, started_ms=started_ms, stopped=stopped)
+            case Rival(incarnation, serial, started_ms, stopped, term):
+                self.term.see(term)
+                if term < self.term.number:
+                    self.renewal.copies.outrank(effect)
+                elif term == self.term.number:
+                    self.renewal.rival(incarnation, serial, started_ms=started_ms, stopped=stopped)
             case IndexHere(attempt):
                 self._spawn(self._open_index(attempt))
                 self._local(effect)

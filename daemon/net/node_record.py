@@ -65,6 +65,7 @@ class OwnRecord:
         self._issuer_proof = proof_of(identity)
         self.incarnation = secrets.token_bytes(16)
         self.started_ms = int(time.time() * 1000)
+        self.term = 0
         self.behind: int | None = None
         """While another incarnation speaks for the node, the serial of its last record."""
         self._addresses = addresses
@@ -151,6 +152,7 @@ class OwnRecord:
             vouches=self.vouches,
             release=__version__[:MAX_RELEASE],
             unreliable=tuple((self.given_up | damaged).items())[-MAX_STREAMS:],
+            term=self.term,
         )
         return sign(record, own.node_key)
 

@@ -15,6 +15,7 @@ from ..config.units import format_address
 from ..pki.enrollment import Joined, deliver_record
 from ..pki.identity import Identity
 from ..pki.stored import read_gossip
+from ..pki.term import Term
 from .dial_policy import DialPolicy
 
 _RECIPIENTS: Final = 8
@@ -36,7 +37,7 @@ async def announce_left(home: Home, own: Identity, config: Config) -> bool:
     nodes = dict(read_gossip(own, home).nodes)
     last = nodes.pop(own.node_id, None)
     serial = max(int(time.time()) << SERIAL_BITS, last.serial if last else 0) + (1 << SERIAL_BITS)
-    record = _record(own, serial, config.node.site, ())
+    record = _record(own, serial, config.node.site, (), Term(home.root).number)
     policy = DialPolicy(config.node)
 
     async def send(address: str) -> bool:
@@ -51,7 +52,7 @@ async def announce_left(home: Home, own: Identity, config: Config) -> bool:
     return any(await asyncio.gather(*map(send, {*config.node.seeds, *peers})))
 
 
-def _record(own: Identity, serial: int, site: str, addresses: tuple[str, ...]) -> bytes:
+def _record(own: Identity, serial: int, site: str, addresses: tuple[str, ...], term: int = 0) -> bytes:
     record = NodeRecord(
         own.node_public_key,
         secrets.token_bytes(16),
@@ -63,5 +64,6 @@ def _record(own: Identity, serial: int, site: str, addresses: tuple[str, ...]) -
         REVISION,
         stopped=True,
         unlisted=True,
+        term=term,
     )
     return sign(record, own.node_key)

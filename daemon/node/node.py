@@ -52,6 +52,7 @@ from ..net.listener import bind
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.publish_right import PublishRight
+from ..pki.term import ReplacedError
 from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
@@ -274,7 +275,23 @@ class Node:
         attend: Callable[[], Coroutine[object, object, None]] | None = None,
         drained: Callable[[], None] = lambda: None,
     ) -> None:
-        """Serve until cancelled. `attend` runs once the sockets answer, and `drained` is called before they close."""
+        """Serve until cancelled. `attend` runs once the sockets answer, and `drained` is called before they close.
+
+        Raises ReplacedError on a head that another has replaced.
+        """
+        if not self.driver.term.replaced.is_set():
+            try:
+                await self._serve(listening, attend, drained)
+            except* ReplacedError:
+                _log.error("this head was replaced, and has stopped")
+        raise self.driver.term.error()
+
+    async def _serve(
+        self,
+        listening: socket.socket | None,
+        attend: Callable[[], Coroutine[object, object, None]] | None,
+        drained: Callable[[], None],
+    ) -> None:
         local = self.config.local
         async with (
             self._tasks,
@@ -294,6 +311,7 @@ class Node:
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
                 self._tasks.create_task(self._remote_trainers.run())
+                self._tasks.create_task(self.driver.fence.run())
             self._tasks.create_task(self._mirroring.run())
             gateway, stop_gateway = None, asyncio.Event()
             if self.config.gateway.listen:
@@ -303,7 +321,8 @@ class Node:
             if attend is not None:
                 self._tasks.create_task(attend())
             try:
-                await asyncio.Event().wait()
+                await self.driver.term.replaced.wait()
+                raise self.driver.term.error()
             finally:
                 self._routing.stop_accepting()
                 grace_ends_s = time.monotonic() + self.config.gateway.grace_s
@@ -321,6 +340,7 @@ class Node:
         self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)
         self._mirroring.config = config.mirror
+        self.driver.fence.reconfigure(config.mirror)
         for upkeep in self.upkeeps.values():
             upkeep.set_pace(every_s=config.storage.verify_every_s, share=config.storage.upkeep_share)
 
@@ -426,7 +446,7 @@ class Node:
         """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
         retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
-        return self._mirroring.problems() + bases + self._gateway_problems()
+        return self.driver.fence.problems() + self._mirroring.problems() + bases + self._gateway_problems()
 
     def _take(self, effect: LocalEffect) -> None:
         """Handle an effect of the swarm that concerns this host."""

@@ -45,6 +45,7 @@ class Copies:
         self._record, self._say_record, self._disconnect = record, say_record, disconnect
         self._rivals: set[bytes] = set()
         self._has_standby = False
+        self._replaced = b""
         self._gone_at_s = 0.0
         self.is_copied = False
         """Whether another daemon has run with this node's keys: neither may publish, for they would contradict."""
@@ -81,6 +82,19 @@ class Copies:
         elif is_newest:
             record.supersede(rival.serial)
             self._say_record()
+
+    def outrank(self, rival: Rival) -> None:
+        """Answer a head that this one has replaced, for the sake of releases up to 0.4.0, which know no terms.
+
+        Such peers follow the higher serial. Such a head stands by for a senior daemon that keeps signing.
+        """
+        record = self._record
+        self._has_standby |= not rival.stopped and rival.incarnation == self._replaced
+        self._replaced, record.behind = rival.incarnation, None
+        if rival.started_ms > 1:
+            record.started_ms = min(record.started_ms, rival.started_ms - 1)
+        record.supersede(rival.serial)
+        self._say_record()
 
     def tick(self) -> None:
         """Take over from a daemon that has signed nothing for too long. Call about once a second."""

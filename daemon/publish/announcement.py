@@ -2,7 +2,7 @@
 
 Ordinary publishes, sharded publishes, rollbacks and background snapshots all go through this module. A patch is signed
 only after its chunks on this node are durable, and no record is gossiped before it is durable itself. So a head never
-forgets what it has signed, and never lacks the bytes.
+forgets what it has signed, and never lacks the bytes. A version is signed only after its number is claimed.
 """
 
 from __future__ import annotations
@@ -110,6 +110,7 @@ class Announcer:
         `persist` runs in a thread and makes the signed records durable. If it raises, the records are removed again
         and nothing is announced. `opening` is given if it has not been announced yet.
         """
+        await self._context.driver.fence.claim(manifest.stream, manifest.epoch, manifest.version)
         result = await self._publish([manifest, *patches], persist, opening)
         name, parts = short(patches[0].target), len(manifest.parts)
         _log.info("published", stream=manifest.stream, version=manifest.version, manifest=name, parts=parts)

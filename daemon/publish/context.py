@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -22,6 +22,7 @@ from ..net.driver import SwarmDriver
 from ..net.link_rate import link_rate
 from .chunk_sizing import few_chunks, plan_sizes
 from .link_choice import is_cpu_bound, needs_one_band
+from .ram_tenants import RamTenants
 
 Signed = tuple[ObjectKind, bytes, bytes]
 """Kind, digest and signed bytes of an object."""
@@ -39,6 +40,7 @@ class PublishContext:
     threads: int
     config: Callable[[], Config] = Config
     """Returns the configuration in force."""
+    ram: RamTenants = field(default_factory=RamTenants)
 
     def codec_for(self, stream: str, model_bytes: int, patch_share: float) -> CodecOptions:
         """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""

@@ -181,6 +181,7 @@ class Publisher:
     async def reserve(self, stream: str, version: int | None = None) -> AsyncIterator[Reservation]:
         """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
         check_stream_name(stream)
+        await self._context.driver.fence.confirm()
         await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
         await wait_for_metadata(self._context.driver.swarm, stream)
         if self._context.driver.renewal.is_copied:
@@ -284,17 +285,22 @@ class Publisher:
         mark = self._context.mark(stream)
         record = self._context.driver.swarm.gossip.streams.get(stream)
         announced = self._context.driver.swarm.gossip.head_header(stream)  # a restored head may lack its manifest
-        epoch, lost = self._context.driver.signed_before.get(stream, (0, 0))  # only its mirror may remember that one
-        lost = lost if record is not None and epoch == record.epoch else 0
-        reached = epoch if lost else max((each.epoch for each in (mark, announced) if each is not None), default=0)
-        if self._context.driver.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
+        epoch = record.epoch if record else self._context.driver.swarm.gossip.next_epoch(stream)
+        lost = self._context.driver.signed_before.get(stream)  # only the mirror may remember that one
+        if lost is not None and lost[0] > epoch:
+            raise RefusedError(
+                f"stream {stream} has reached epoch {lost[0]}, which this head does not know: connect it to a peer "
+                "that does, or publish under another name"
+            )
+        known = [(each.epoch, each.version) for each in (mark, announced) if each is not None]
+        reached, newest = max(filter(None, (*known, lost)), default=(epoch, _FIRST_VERSION - 1))
+        if reached < epoch:
             return self._first_of_epoch(stream, asked)
-        if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
+        if mark and mark.epoch >= epoch and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
             raise RefusedError(
                 f"version {mark.version} of {stream} was committed here, but its manifest is missing "
                 "(was the catalog rebuilt?): connect this node to a peer that has it, then publish again"
             )
-        newest = max(announced.version if announced else _FIRST_VERSION - 1, lost)
         if newest >= _LAST_VERSION:
             raise RefusedError(
                 f"stream {stream} has reached version {newest}, the maximum: unless you published it, "

@@ -30,6 +30,7 @@ class NodeTable(DigestSet):
         self.nodes: dict[bytes, NodeRecord] = {}
         self.connected: frozenset[bytes] = frozenset()
         """Nodes whose records do not age out, so that a step of the clock cuts no connection."""
+        self.own_key = b""
         self.moves = 0
         """Counts nodes that appear, stop, restart, or change their site, their addresses or what they follow."""
 
@@ -63,7 +64,7 @@ class NodeTable(DigestSet):
         record = peek(data, NodeRecord)
         node = digest(record.node_key)
         current = self.nodes.get(node)
-        if current is not None and record.serial <= current.serial and not self.members.is_gone(current):
+        if current is not None and not self._is_newer(record, current) and not self.members.is_gone(current):
             return None
         if current is None and len(self.nodes) >= MAX_NODES:
             return None
@@ -87,6 +88,11 @@ class NodeTable(DigestSet):
             self.moves += 1
         self._add(name, ObjectKind.NODE, data)
         return record
+
+    def _is_newer(self, record: NodeRecord, current: NodeRecord) -> bool:
+        if record.node_key == self.own_key and record.serial > current.serial:
+            return True  # earlier releases prefer it whatever its term, so this node has to answer it
+        return (record.term, record.serial) > (current.term, current.serial)
 
     def _learn_revocation(self, data: bytes) -> Revocation | None:
         name = object_digest(data, Revocation)

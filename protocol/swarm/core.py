@@ -97,6 +97,7 @@ class Swarm:
         self.node = digest(settings.node_key)
         self.peers: dict[int, PeerState] = {}
         self.gossip = Gossip(settings.ca_key)
+        self.gossip.own_key = settings.node_key
         self.presence = Presence(self.gossip, self.node, lambda: {peer.node for peer in self.connected()})
         self.clock_skew = ClockSkew(self.gossip.members)
         self._effects: list[Effect] = []
@@ -302,12 +303,7 @@ class Swarm:
         if known is None:
             raise MessageError(f"node {short(peer.node)} is not a member, or its membership has expired")
         if known.incarnation != record.incarnation:
-            # Another incarnation of the node has signed a newer record: its home was copied, or restored from an older
-            # state. Sending it that record lets it sign a newer one.
-            kind_and_data = self.gossip.get(self.gossip.node_digest(peer.node))
-            assert kind_and_data is not None
-            self._effects.append(Send(peer.number, Object(*kind_and_data)))
-            self._hangup(peer, "peers hold a newer record for this node ID")
+            self._refuse_outdated(peer)
             return
         peer.record = known if known.serial > record.serial else record
         self.presence.reached(peer.node)
@@ -328,6 +324,13 @@ class Swarm:
         self.reports.peer_connected(peer)
         self.downloader.inventory.advertise_to(peer)
         self.downloader.request(now_s)
+
+    def _refuse_outdated(self, peer: PeerState) -> None:
+        """Show a copied, restored or replaced home its node's newer record, so that it outbids that or gives way."""
+        kind_and_data = self.gossip.get(self.gossip.node_digest(peer.node))
+        assert kind_and_data is not None
+        self._effects.append(Send(peer.number, Object(*kind_and_data)))
+        self._hangup(peer, "peers hold a newer record for this node ID")
 
     def _addresses_at(self, site: str) -> Iterable[str]:
         return (address for node in self.gossip.nodes.values() if node.site == site for address in node.addresses)
@@ -491,7 +494,9 @@ class Swarm:
     def _check_own_record(self, record: NodeRecord) -> None:
         """Emit `Rival` if a record with this node's key comes from another incarnation."""
         if self._incarnation and record.incarnation != self._incarnation:
-            self._effects.append(Rival(record.incarnation, record.serial, record.started_ms, record.stopped))
+            self._effects.append(
+                Rival(record.incarnation, record.serial, record.started_ms, record.stopped, record.term)
+            )
 
     def _learned(self, value: Learned, _: bytes) -> None:
         if isinstance(value, Revocation):
@@ -501,11 +506,13 @@ class Swarm:
         elif isinstance(value, NodeRecord):
             if value.node_key == self.settings.node_key:
                 self._check_own_record(value)
-            for peer in self.peers.values():  # its site may have been found since its hello
-                if peer.node_key == value.node_key and peer.record and peer.record.incarnation == value.incarnation:
+            for peer in [each for each in self.peers.values() if each.node_key == value.node_key]:
+                if peer.record and peer.record.incarnation == value.incarnation:  # its site may have been found
                     before, peer.record = peer.record, value
                     if before.follow != value.follow:
                         self.downloader.inventory.follow_changed(peer)
+                elif peer.record and peer.record.term < value.term:
+                    self._refuse_outdated(peer)
         elif self.follows(value.stream):
             self.downloader.learned(value, self._now_s)
 

@@ -122,6 +122,7 @@ class Rival(msgspec.Struct, frozen=True):
     serial: int
     started_ms: int = 0
     stopped: bool = False
+    term: int = 0
 
 
 Effect = (

@@ -214,6 +214,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The version of patchswarm that the node runs, only for display. Empty up to 0.3.0."""
     unreliable: Annotated[tuple[tuple[StreamName, tuple[Counter, Counter]], ...], msgspec.Meta(max_length=256)] = ()
     """Up to this (epoch, version), the node's copy or parts of a stream are damaged, deleted or about to leave."""
+    term: Counter = 0
+    """Greater for a head that has replaced another. It goes before `serial`, except for releases up to 0.4.0."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

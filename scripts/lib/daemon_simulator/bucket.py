@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final
 
-from patchswarm.daemon.mirror.bucket import BucketError, Got, NotThereError, TooLongError
+from patchswarm.daemon.mirror.bucket import BucketError, Got, NotThereError, Revision, TooLongError
 from patchswarm.protocol.ids import digest
 
 from .world import World
@@ -42,6 +42,26 @@ class Store:
         await self._travel()
         self.objects[path] = bytes(data)
         await self._travel()
+
+    async def revision(self, path: str) -> Revision | None:
+        """Return what `swap` expects of an object."""
+        await self._travel()
+        found = self._revision(path)
+        await self._travel()
+        return found
+
+    async def swap(self, path: str, data: bytes, expected: Revision | None) -> Revision | None:
+        """Write an object if it is as expected. A request that the client repeats fails on its own write."""
+        await self._travel()
+        if self._revision(path) != expected:
+            return None
+        self.objects[path] = data
+        made = self._revision(path)
+        await self._travel()
+        return None if self._world.scheduler.random.random() < self.failing else made
+
+    def _revision(self, path: str) -> Revision | None:
+        return (digest(self.objects[path]).hex(), "") if path in self.objects else None
 
     async def delete(self, paths: Iterable[str]) -> None:
         """Delete objects."""
