@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime as dt
 import gzip
 import io
+import os
 import tarfile
 import time
 import zlib
@@ -16,35 +17,50 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography import x509
 
+from ...protocol.wire.manifest import Header
 from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.signatures import peek
+from ...storage.catalog.signed_log import FORGOTTEN, decode_log, encode_log
 from ..config import schema
-from ..config.home import FORMAT, RESTORED, TOKENS, WATCH, Home, write_private
+from ..config.home import FORMAT, RESTORED, TOKENS, Home, write_private
+from ..config.mirror_url import is_writable
 from ..config.schema import Config
 from ..config.sizing import is_on_volume
 from ..config.toml import load_tables, read_text, to_toml
-from ..errors import BadInputError, reason
+from ..errors import BadInputError, HomeError, reason
+from ..mirror.state.progress import Progress
 from ..pki.identity import Identity, load_for_start, write_token
 from ..pki.known_peers import store_peers
 from ..pki.stored import open_catalog, read_gossip, stored_gossip
+from ..pki.term import begin_term
 from ..publish.restore_guard import Backup
 from .inventory import StateInventory, is_saved
+from .relocation import relocated
 
 MAX_BYTES: Final = 1 << 30
 _PEERS: Final = "peers.json"
 """The addresses of each other node, which the signed log does not hold."""
 _MAX_PEERS: Final = 256
+_LOG: Final = "catalog.signed"
+_OF_VERSIONS: Final = (ObjectKind.HEADER, ObjectKind.OPENING, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
 _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
 
 
-def create(home: Home) -> bytes:
-    """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged."""
+def create(home: Home, *, small: bool = False) -> bytes:
+    """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged.
+
+    Of the versions' records, a `small` one has only each stream's latest manifest.
+    """
     home.check()
     own = Identity.load(home)
     # A watcher's state is read first, so that it names no version that the signed log lacks.
     files = {str(path.relative_to(home.root)): path.read_bytes() for path in StateInventory(home.root, None).saved()}
     peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
     files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
+    if small and _LOG in files:
+        files[_LOG] = _without_history(files[_LOG])
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, data in files.items():
@@ -54,6 +70,16 @@ def create(home: Home) -> bytes:
     return buffer.getvalue()
 
 
+def _without_history(log: bytes) -> bytes:
+    live = [each for each in {each.key: each for each in decode_log(log)}.values() if each.what != FORGOTTEN]
+    manifests = {each.name for each in live if each.what == ObjectKind.MANIFEST}
+    headers = [(peek(each.data, Header), each.name) for each in live if each.what == ObjectKind.HEADER]
+    headers.sort(key=lambda each: (each[0].epoch, each[0].version))
+    latest = {header.stream: (name, header.digest) for header, name in headers if header.digest in manifests}
+    kept = {name for names in latest.values() for name in names}
+    return encode_log(each for each in live if each.what not in _OF_VERSIONS or each.name in kept)
+
+
 def omitted(home: Home) -> list[Path]:
     """Return what a restored node would miss: pins, and the secrets that config.toml names outside a backup."""
     config, inventory = Config.load(home), StateInventory(home.root, None)
@@ -61,37 +87,72 @@ def omitted(home: Home) -> list[Path]:
     secrets = [local.token_file, local.publish_token_file, local.admin_token_file, gateway.group_token_file]
     secrets += map(Path, filter(None, (gateway.engine_key_file, gateway.token_file, gateway.tls_cert, gateway.tls_key)))
     saved, streams = inventory.saved(), read_gossip(Identity.load(home), home).streams
-    return [path for path in secrets if path.exists() and path not in saved] + inventory.irreplaceable(sorted(streams))
+    is_mirrored = Identity.load(home).publisher_key is not None and is_writable(config.mirror.url)
+    pins = [] if is_mirrored else inventory.irreplaceable(sorted(streams))
+    return [path for path in secrets if path.exists() and path not in saved] + pins
 
 
-def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]]) -> Identity:
+def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]]) -> str:
+    """Restore a backup unless the home exists, apply `changes`, and return what to tell the operator, if anything.
+
+    Raises DaemonError as `restore` does, and for the home of another node. A home needs no backup to start.
+    """
+    if not home.is_initialised():
+        own = restore(source, home, changes, takes_over=True)
+        addresses = ", ".join(Config.load(home).node.addresses) or "no address"
+        return f"node {own.node_id.hex()} restored in {home.root}; it advertises {addresses}"
+    home.check()
+    own, warning = Identity.load(home), ""
+    try:
+        saved = x509.load_pem_x509_certificate(_read(source)[0]["keys/node.crt"])
+    except (BadInputError, ValueError) as error:
+        if os.path.lexists(source):
+            warning = f"warning: the backup would not restore this node: {error}"
+    else:
+        if saved.public_key() != own.certificate.public_key():
+            raise HomeError(f"{home.root}: the home of another node than the one in {source}; choose another --home")
+    if any(changes.values()):
+        with home.lock():
+            _change_config(home, changes)
+    return warning
+
+
+def restore(
+    source: Path, home: Home, changes: Mapping[str, Mapping[str, object]], *, takes_over: bool = False
+) -> Identity:
     """Create a home from a backup, with `changes` ({section: {key: value}}) applied to its configuration.
 
+    A head that `takes_over` ends the earlier ones even without a fence. A restore that was killed can be repeated.
     Raises DaemonError if the archive is invalid or the directory is in use, and then leaves no files.
     """
     files, made_at = _read(source)
     if files.pop("format").strip() != f"patchswarm home {FORMAT}".encode():
         raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
     peers = msgspec.json.decode(files.pop(_PEERS, b"[]"), type=list[list[str]])
-    # Hosts that joined after the backup cannot find a head that has moved, so silence proves nothing there.
-    marker = b"a peer must be reached before publishing\n" if peers or changes.get("node") else b""
-    # These are written after the checks: a failed restore removes only the files that `init` would write.
-    last = {name: files.pop(name) for name in list(files) if name.startswith(("group-token", "catalog.", WATCH))}
+    now = dt.datetime.now(dt.UTC)
     with home.making():
+        # First, so that the next attempt may delete what this one leaves.
+        write_private(home.root / RESTORED, b"this home has not published since its restore\n")
         write_token(home.root / TOKENS[0])  # archives made by hand may have none
         for name, data in files.items():
+            (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
             write_private(home.root / name, data)
-        if any(changes.values()):
-            _change_config(home, changes)
+        given = changes.get("node", {})
+        moved = {} if "listen" in given else relocated(Config.load(home).node)
+        _change_config(home, {**changes, "node": {**moved, **given}})
         if Config.load(home).storage.baseline == "auto" and is_on_volume(home.root):
             _change_config(home, {"storage": {"baseline": "slot_dir"}})
         own = Identity.load(home)
         if own.issuing is None:
-            own.check_valid(dt.datetime.now(dt.UTC))
-        for name, data in ((RESTORED, marker), *last.items()):
-            (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
-            write_private(home.root / name, data)
-    with home.lock(), open_catalog(home) as catalog:  # opening fills it from the signed log
+            own.check_valid(now)
+        if own.publisher_key is not None:
+            begin_term(home.root, takes_over=takes_over)
+        _fill_catalog(home, own, peers, made_at)
+    return load_for_start(home, now)
+
+
+def _fill_catalog(home: Home, own: Identity, peers: list[list[str]], made_at: int) -> None:
+    with open_catalog(home) as catalog:  # opening fills it from the signed log
         store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])
         # Without these marks, the head would take its own versions for those of a stolen key.
         gossip = stored_gossip(own, catalog, ObjectKind.HEADER)
@@ -102,7 +163,7 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
                 catalog.raise_mark(stream, latest.epoch, latest.version, latest.digest)
                 known[stream] = latest.epoch, latest.version
         Backup(made_at, known).store(catalog)
-    return load_for_start(home, dt.datetime.now(dt.UTC))
+        Progress(Progress.of(catalog).stamp, frozenset(path.stem for path in home.invites.iterdir())).store(catalog)
 
 
 def _read(source: Path) -> tuple[dict[str, bytes], int]:
@@ -131,11 +192,13 @@ def _read(source: Path) -> tuple[dict[str, bytes], int]:
 
 
 def _change_config(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
-    Config.load(home)
+    """Rewrite config.toml if `changes` alter it, and the result is valid."""
+    before = Config.load(home)
     tables = load_tables(read_text(home.config), str(home.config))
     for section, values in changes.items():
         tables.setdefault(section, {}).update(values)
     text = schema.render(tables)
     for name, table in tables.get("stream", {}).items():
         text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
-    write_private(home.config, text.encode())
+    if Config.parse(text, home) != before:
+        write_private(home.config, text.encode())

@@ -16,7 +16,7 @@ from typing import Final
 from ...storage.ram_folder import RamFolder
 from ...storage.slots.disk.root import MARKER_NAME
 from ...storage.slots.disk.state import STATE_NAME
-from ..config.home import RESTORED, SERVE, TOKENS, WATCH
+from ..config.home import RESTORED, SERVE, TERM, TOKENS, WATCH
 from ..runtime import home_holder
 from ..trainer import staging
 
@@ -35,7 +35,7 @@ class StateKind:
     saved: tuple[str, ...] = ()
     """Regular expressions for the files that a backup holds."""
     irreplaceable: bool = False
-    """Neither a backup nor the peers bring its `stream_paths` back, so `backup` warns."""
+    """Neither a backup nor the peers bring its `stream_paths` back, so `backup` warns unless a mirror does."""
     in_slot_dir: bool = False
     removable: Callable[[Path], bool] = lambda _: True
     """Tells which matches of `stream_paths` are this node's to delete."""
@@ -69,6 +69,7 @@ KINDS: Final = (
     StateKind(name="interrupted writes", paths=(".*.[0-9]*.tmp",)),
     # The signed log also holds the settings: the directories of bases, the places in the mirror and known peers.
     StateKind(name="catalog", paths=("catalog.*",), saved=(r"catalog\.signed",)),
+    StateKind(name="term", paths=(TERM,)),
     StateKind(name="format", paths=("format",), saved=("format",)),
     StateKind(name="keys", paths=("keys",), saved=(f"keys/{_FILE}",)),
     StateKind(name="invites", paths=("invites",), saved=(f"invites/{_FILE}",)),

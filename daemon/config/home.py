@@ -138,6 +138,7 @@ class Home:
         with self.lock():
             self._check_free()
             try:
+                self._undo_restore()
                 for folder in (self.keys, self.invites):
                     folder.mkdir(mode=0o700, exist_ok=True)
                     folder.chmod(0o700)
@@ -150,7 +151,7 @@ class Home:
     def obstacles(self) -> list[str]:
         """Return the entries that keep a new home from being made here. Raises OSError."""
         names = {path.name for path in self.root.iterdir() if not path.name.endswith(".tmp")}
-        return sorted(names - _OWN_NAMES - _VOLUME_NAMES)
+        return sorted(names - _OWN_NAMES - _VOLUME_NAMES - {path.name for path in self._half_restored()})
 
     def _check_free(self) -> None:
         if self.is_initialised():
@@ -158,7 +159,23 @@ class Home:
         if foreign := self.obstacles():
             raise HomeError(f"{self.root}: not empty (holds {foreign[0]!r}) and not a home; choose another --home")
 
+    def _half_restored(self) -> list[Path]:
+        """Return what an unfinished restore may have written. The marker, which it writes first, comes last."""
+        if not (self.root / RESTORED).exists():
+            return []
+        names = "keys", "invites", WATCH, "catalog.*", "config.toml", "group-token", *TOKENS, TERM, RESTORED
+        return [path for name in names for path in self.root.glob(name)]
+
+    def _undo_restore(self) -> None:
+        for path in self._half_restored():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
     def _abandon(self, created: bool) -> None:
+        (self.root / "format").unlink(missing_ok=True)  # an interrupt may come while it is synced
+        self._undo_restore()
         for folder in (self.keys, self.invites):
             shutil.rmtree(folder, ignore_errors=True)
         for name in ("config.toml", "lock", home_holder.NAME, *TOKENS):
@@ -201,7 +218,9 @@ class Home:
             for folder, folders, files, parent in os.fwalk(self.root.resolve()):
                 if Path(folder) == self.root.resolve():
                     folders[:] = [name for name in folders if name in _OWN_NAMES or name == WATCH]
-                    files[:] = [name for name in files if name in _OWN_NAMES or name.startswith(("format", "catalog."))]
+                    files[:] = [
+                        name for name in files if name in _OWN_NAMES or name.startswith(("format", "catalog.", TERM))
+                    ]
                 for name in (*folders, *files):
                     with contextlib.suppress(OSError):  # a symlink, which root must not follow here
                         handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)

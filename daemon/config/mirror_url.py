@@ -74,3 +74,8 @@ def _is_http_url(url: str) -> bool:
         return parts.scheme in WEB and has_host and parts.port != 0 and url == url.strip()
     except ValueError:
         return False
+
+
+def is_writable(url: str) -> bool:
+    """Return whether a head with this `mirror.url` writes to a mirror."""
+    return bool(url) and urlsplit(url).scheme not in WEB

@@ -132,6 +132,7 @@ class SwarmDriver:
         )
         self._record_due: asyncio.TimerHandle | None = None
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
+        self.state_barrier = self._cluster.barrier
         self.count_invite_uses = self._cluster.count_uses
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
         self.handshaker = Handshaker(

@@ -253,6 +253,11 @@ def load_for_start(home: Home, now: dt.datetime) -> Identity:
         with home.lock():
             write_membership(home.keys, *own.issuing.issue(own.node_public_key, now))
         own = Identity.load(home)
+    if own.publisher_key and own.issuing and own.issuing.record and now >= own.not_after:
+        raise HomeError(
+            f"{home.keys / ISSUER_CERTIFICATE}: expired on {own.issuing.not_after:%Y-%m-%d}; "
+            "run 'patchswarm issuer --ca-dir DIR', start the daemon, and make a new backup"
+        )
     own.check_valid(now)
     return own
 

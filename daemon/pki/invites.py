@@ -12,7 +12,7 @@ import fcntl
 import hmac
 import os
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -24,6 +24,7 @@ from ..errors import HomeError, reason
 
 _KEEP_S = 7 * 86400.0  # a dead invite is kept so long, to tell "expired" from "unknown"
 _KEEP_USES_S = 366 * 86400.0  # for an invite whose expiry this node never saw
+_SUFFIXES = (".withdrawn", ".uses", ".publish", ".json")  # the last makes an invite usable
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -107,6 +108,49 @@ def redeem(folder: Path, invite: bytes, secret: bytes, node_id: bytes, *, now_s:
             folder,
             msgspec.structs.replace(held, uses_left=held.uses_left - 1, spent_by=(*held.spent_by, node_id.hex())),
         )
+
+
+def refund(folder: Path, invite_id: str, nodes: set[str]) -> None:
+    """Take back the uses of nodes that were never sent their certificates."""
+    with _lock(folder):
+        if held := find(folder, invite_id):
+            kept = tuple(node for node in held.spent_by if node not in nodes)
+            uses_left = held.uses_left + len(held.spent_by) - len(kept)
+            _write(folder, msgspec.structs.replace(held, uses_left=uses_left, spent_by=kept))
+
+
+def find(folder: Path, invite_id: str) -> Invite | None:
+    """Return an invite, unless it is unknown or withdrawn. Raises HomeError."""
+    return _read(_path(folder, invite_id))
+
+
+def files(folder: Path) -> dict[str, bytes]:
+    """Return the files of all invites by name, as `merge` takes them. Raises HomeError and OSError."""
+    with _lock(folder):
+        paths = sorted(path for path in folder.iterdir() if path.suffix in _SUFFIXES and path.stem.isalnum())
+        return {path.name: path.read_bytes() for path in paths}
+
+
+def merge(folder: Path, others: Mapping[str, bytes]) -> None:
+    """Add the invites, uses and withdrawals that another home of this node knew. Raises HomeError and OSError."""
+    with _lock(folder):
+        for invite_id in sorted(filter(str.isalnum, {name.partition(".")[0] for name in others})):
+            path = _path(folder, invite_id)
+            found = {suffix: others[invite_id + suffix] for suffix in _SUFFIXES if invite_id + suffix in others}
+            uses = set(found.pop(".uses", b"").decode("ascii", "replace").split())
+            try:
+                if ".json" in found and path.exists():
+                    uses.update(msgspec.json.decode(found[".json"], type=Invite).spent_by)
+            except msgspec.DecodeError:  # its uses are unknown
+                found[".withdrawn"] = b""
+            if not uses <= (known := _uses(path)):
+                write_private(path.with_suffix(".uses"), "\n".join(sorted(known | uses)).encode())
+            if ".withdrawn" in found or path.with_suffix(".withdrawn").exists():
+                found.pop(".json", None)
+                path.unlink(missing_ok=True)
+            for suffix, data in found.items():
+                if not path.with_suffix(suffix).exists():
+                    write_private(path.with_suffix(suffix), data)
 
 
 def listing(folder: Path) -> list[Invite]:

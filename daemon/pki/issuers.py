@@ -7,11 +7,13 @@ records show who is an issuer, memberships name the invite they used, and a with
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -25,9 +27,11 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign, verify
 from ..config.units import parse_address
 from ..errors import DaemonError
+from ..runtime.threads import finish
 from . import invites
 from .ca import Issuing
 from .identity import Identity
+from .state_barrier import StateBarrier
 
 COUNT_EVERY_S: Final = 5.0
 MAX_PEERS: Final = 32
@@ -94,6 +98,34 @@ class ClusterView:
         self._gossip = gossip
         self._publish = publish
         self._counted: set[bytes] = set()
+        self._admitting: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self.barrier = StateBarrier()
+
+    @contextlib.asynccontextmanager
+    async def admitting(self, invite: bytes) -> AsyncIterator[None]:
+        """Enclose the redemption of an invite. If this raises UnavailableError, the node must get no certificate.
+
+        Only an invite's last use waits for the mirror. Gossip tells a replacement of the others.
+        """
+        name, barrier = invite.hex(), self.barrier
+        if barrier.is_unread and (name in (barrier.backup_invites or ()) or not await self._find(name)):
+            await barrier.read()
+        async with self._admitting.setdefault(invite, asyncio.Lock()):
+            before = await self._find(name)
+            yield
+            if (after := await self._find(name)) == before:
+                return
+            barrier.changed.set()
+            if before and after and before.uses_left and not after.uses_left:
+                try:
+                    await barrier.save("the token's last use")
+                except BaseException:
+                    if len(nodes := {*after.spent_by} - {*before.spent_by}) == 1:
+                        await finish(asyncio.to_thread(invites.refund, self._invites, name, nodes))
+                    raise
+
+    async def _find(self, name: str) -> invites.Invite | None:
+        return await asyncio.to_thread(invites.find, self._invites, name) if self.barrier.is_mirrored() else None
 
     async def run(self) -> None:
         """On an issuer, record invite uses until cancelled: gossip forgets a host a day after it stops."""

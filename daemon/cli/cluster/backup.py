@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -16,9 +17,12 @@ from .. import console, options
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option(
+    "--small", is_flag=True, help="Leave the records of old versions to the peers and the mirror, to fit into a Secret."
+)
 @options.home
 @options.json
-def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
+def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = False) -> None:
     """Save this node's keys, configuration and state.
 
     FILE is a .tar.gz archive with private keys, signed records and the state of 'watch', but no weights; '-' is
@@ -26,7 +30,7 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
     """
     from ...admin import backup as backups
 
-    data = backups.create(home)
+    data = backups.create(home, small=small)
     for path in backups.omitted(home):
         click.echo(f"warning: {path} is not included; copy it separately", err=True)
     if str(file) == "-":
@@ -46,58 +50,57 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
         click.echo(f"wrote {file}; it contains private keys, so store it safely")
 
 
+def moved_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options whose values `config_changes` takes."""
+    addresses: dict[str, Any] = {"multiple": True, "metavar": "HOST:PORT", "callback": options.addresses}
+    for option in (
+        click.option("--mirror", metavar="URL", help="The mirror, if it was set or moved after the backup."),
+        click.option(
+            "--slot-dir", metavar="DIR", type=click.Path(path_type=Path), help="New directory for checkpoints."
+        ),
+        click.option("--seed", help="A running peer, if the backup lists none; repeatable.", **addresses),
+        click.option("--advertise", help="New address that peers dial; repeatable.", **addresses),
+        click.option(
+            "--listen",
+            type=options.LISTEN,
+            help="New address for peer connections.  [default: the backup's, with this machine's IP address]",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+def config_changes(
+    listen: str | None = None,
+    advertise: tuple[str, ...] = (),
+    seed: tuple[str, ...] = (),
+    slot_dir: Path | None = None,
+    mirror: str | None = None,
+) -> dict[str, Mapping[str, object]]:
+    """Return the keys that replace those of a backup, by section."""
+    node = {"listen": listen, "advertise": advertise or None, "seeds": seed or None}
+    return {
+        "node": {key: value for key, value in node.items() if value is not None},
+        "storage": {"slot_dir": slot_dir.expanduser().absolute()} if slot_dir else {},
+        "mirror": {} if mirror is None else {"url": mirror},
+    }
+
+
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
-@click.option("--listen", type=options.LISTEN, help="New address for peer connections, if the node has moved.")
-@click.option(
-    "--advertise",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="New address that peers dial; repeatable.",
-)
-@click.option(
-    "--seed",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="A running peer, if the backup lists none; repeatable.",
-)
-@click.option("--slot-dir", metavar="DIR", type=click.Path(path_type=Path), help="New directory for checkpoints.")
-@click.option("--mirror", metavar="URL", help="The mirror, if it was set or moved after the backup.")
+@moved_options
 @options.home
 @options.json
-def restore(
-    *,
-    file: Path,
-    listen: str | None,
-    advertise: tuple[str, ...],
-    seed: tuple[str, ...],
-    slot_dir: Path | None,
-    mirror: str | None,
-    home: Home,
-    as_json: bool,
-) -> None:
+def restore(*, file: Path, home: Home, as_json: bool, **moved: Any) -> None:
     """Recreate a node from a backup, in an empty home.
 
-    FILE is from 'patchswarm backup'; '-' is standard input. The original node must not run again.
-    The daemon fetches the weights from its peers or the mirror.
+    FILE is from 'patchswarm backup'; '-' is standard input. Unless the mirror is fenced, the original node must not
+    run again. 'patchswarm daemon --restore FILE' replaces a head in one step.
     """
     from ...admin import backup as backups
     from ...config.schema import Config
 
-    node: dict[str, object] = {} if listen is None else {"listen": listen}
-    if advertise:
-        node["advertise"] = advertise
-    if seed:
-        node["seeds"] = seed
-    storage = {"slot_dir": slot_dir.expanduser().absolute()} if slot_dir else {}
-    changes: dict[str, Mapping[str, object]] = {
-        "node": node,
-        "storage": storage,
-        "mirror": {} if mirror is None else {"url": mirror},
-    }
-    own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, changes)
+    own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, config_changes(**moved))
     addresses = Config.load(home).node.addresses
     if as_json:
         console.print_json({"home": str(home.root), "node": own.node_id.hex(), "addresses": addresses})

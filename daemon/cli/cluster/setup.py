@@ -12,6 +12,7 @@ from ...config.home import Home
 from ...errors import BadInputError
 from .. import completers, console, options, sections
 from . import keys
+from .backup import config_changes, moved_options
 
 if TYPE_CHECKING:
     from ...config.schema import Config
@@ -418,7 +419,11 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     return bases
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm daemon --restore /etc/patchswarm/head.tar.gz",
+    sections={"Replacing a head": "--restore --listen --advertise --seed --slot-dir --mirror"},
+)
 @options.home
 @click.option(
     "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
@@ -431,11 +436,26 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     callback=_bases,
     help="A local folder with a stream's base model, which saves most of the first transfer; repeatable.",
 )
-def daemon(*, home: Home, as_json: bool, bases: dict[str, Path]) -> None:
+@click.option(
+    "--restore",
+    metavar="FILE",
+    type=click.Path(path_type=Path, readable=False),
+    help="If the home is empty, recreate it from this backup, and take over from the head that ran before.",
+)
+@moved_options
+def daemon(*, home: Home, as_json: bool, bases: dict[str, Path], restore: Path | None = None, **moved: Any) -> None:
     """Run this node's daemon, which sends and receives the weights.
 
     It runs until SIGTERM or Ctrl-C. 'serve' and 'train' start one by themselves.
     """
     from ...node.main import run
 
+    changes = config_changes(**moved)
+    if restore is not None:
+        from ...admin.backup import ensure_restored
+
+        if note := ensure_restored(restore, home, changes):
+            click.echo(note, err=True)
+    elif any(changes.values()):
+        raise click.UsageError("--listen, --advertise, --seed, --slot-dir and --mirror need --restore")
     run(home, log_format="json" if as_json else None, bases=bases)

@@ -1,0 +1,78 @@
+"""Order a head's decisions on tokens, rights, jobs and pins with their copy in the mirror.
+
+A restored head reads that copy before it decides, and with `mirror.fence`, it confirms a change only once the copy has
+it. `daemon.mirror.state` does the reading and writing. On any other node, nothing waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from ..client.errors import UnavailableError
+
+WAIT_S: Final = 4.0
+"""An enrollment may wait twice within its own limit of 10 s."""
+
+
+class StateBarrier:
+    """Lets the daemon's parts wait for the task that mirrors the head's state. Use it on the event loop."""
+
+    def __init__(self) -> None:
+        self.is_mirrored: Callable[[], bool] = lambda: False
+        self.is_required: Callable[[], bool] = lambda: False
+        """Whether a change must be in the mirror before it is confirmed."""
+        self.backup_invites: frozenset[str] | None = None
+        """From a restore until the mirror has been read, the IDs of the invites that may be out of date."""
+        self.lock = asyncio.Lock()
+        """Held while the mirror's state is merged into the home. Then each of `reloads` is called."""
+        self.reloads: list[Callable[[], None]] = []
+        self.changed = asyncio.Event()
+        self.changes = 0
+        self.error = ""
+        """Why the last attempt to read or write failed."""
+        self._saved = 0
+        self._progress = asyncio.Event()
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether the mirror may hold decisions that this head does not know."""
+        return self.backup_invites is not None and self.is_mirrored()
+
+    async def read(self) -> None:
+        """Wait while the state `is_unread`. Raises UnavailableError."""
+        what = "this head was restored from a backup, and has not read its later state from the mirror"
+        await self._wait(lambda: not self.is_unread, what, "try again when the mirror works")
+
+    async def save(self, what: str = "the change") -> None:
+        """Have the home's state written now, and wait for that if it `is_required`. Raises UnavailableError."""
+        self.changes = wanted = self.changes + 1
+        self.changed.set()
+        await self._wait(
+            lambda: self._saved >= wanted or not self.is_required(),
+            f"this head has {what}, but the mirror does not, so a replacement would forget it",
+            "the daemon keeps trying, and 'patchswarm status' lists the problem until it succeeds",
+        )
+
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncIterator[None]:
+        """Enclose a change between `read` and `save`."""
+        await self.read()
+        yield
+        await self.save()
+
+    def advance(self, saved: int = 0) -> None:
+        """Wake the waiters, because the state was read, or the mirror has the first `saved` changes."""
+        self._saved = max(self._saved, saved)
+        self._progress.set()
+        self._progress = asyncio.Event()
+
+    async def _wait(self, is_done: Callable[[], bool], what: str, remedy: str) -> None:
+        try:
+            async with asyncio.timeout(WAIT_S):
+                while not is_done():
+                    await self._progress.wait()
+        except TimeoutError:
+            raise UnavailableError(f"{what} ({self.error or 'the store has not answered'})", remedy=remedy) from None
