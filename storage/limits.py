@@ -60,7 +60,7 @@ def exhaustion(error: BaseException) -> str:
         }
         limits += [f"{name} of {count}" for name, count in counts.items() if count]
     elif not (no_memory or (no_library and limits)):  # a noexec mount gives a library the same error
-        return ""
+        return exhaustion(error.__context__) if error.__context__ else ""
     remedy = f"raise {' or '.join(limits)}" if limits else "check the free memory and vm.max_map_count"
     return f"{'cannot start a thread' if no_thread else 'out of memory'}; {remedy}"
 

@@ -13,6 +13,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from .limits import exhaustion
+
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64)
 _LIBC.mmap.restype = ctypes.c_ssize_t
@@ -39,7 +41,8 @@ def map_array(fd: int, size: int, *, writable: bool) -> NDArray[np.uint8]:
     """Return a shared mapping of a file's first `size` bytes. `fd` may be closed afterwards. Raises OSError."""
     address = _LIBC.mmap(None, size, mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0), mmap.MAP_SHARED, fd, 0)
     if address == -1:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        error = OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        raise OSError(error.errno, exhaustion(error) or error.strerror)
     return np.asarray(_Mapping(address, size, writable=writable))
 
 

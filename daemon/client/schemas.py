@@ -254,6 +254,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the slot if this node rebuilds on demand, and otherwise null."""
     durability: Durability | None = None
     """What would survive the loss of machines. Only the head says it, once the stream has a version."""
+    baseline: str | None = None
+    """Where this node keeps what its next publish is compared with: "ram" or "disk". Null if it keeps nothing."""
 
 
 class StreamList(msgspec.Struct, frozen=True):

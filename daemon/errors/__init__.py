@@ -21,6 +21,7 @@ _STEPS: Final = {
     errno.ENOSPC: "free disk space, or choose another path",
     errno.EDQUOT: "free disk space, or choose another path",
     errno.EROFS: "mount it writable, or choose another place",
+    errno.ENOMEM: "check the free memory and ulimit -v",
     errno.EMFILE: "raise the limit of open files (LimitNOFILE)",
     errno.ENFILE: "raise the limit of open files (fs.file-max)",
     errno.EADDRINUSE: "stop the process that uses it, or choose another port",

@@ -8,11 +8,13 @@ import errno
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
 
+from ...storage.limits import waiting_threads
 from ..config.home import Home
 from ..config.schema import Config, Stream
 from ..config.toml import suspicious_values
@@ -56,6 +58,7 @@ def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Pat
         manager = ServiceManager.of(os.environ)
         manager.load_config = lambda home: _load(home, bases or {})
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.get_loop().set_default_executor(ThreadPoolExecutor(waiting_threads(), "asyncio"))
             try:
                 runner.run(_until_told(serve(home.root, config, identity, manager), manager))
             except OSError as error:

@@ -35,6 +35,7 @@ from ..replica.upkeep.retention import stored_recipe, synced_elsewhere, uncounte
 from ..runtime.threads import finish, in_thread
 from .bases import Bases
 from .context import PublishContext
+from .ram_tenants import Tenant
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -61,6 +62,7 @@ class BaselinePlacement:
         """Whether the last snapshot ran out of the room that its predecessor suggested."""
         self.gave_up_chain = False
         """Whether the chain was deleted for room, and has not been replaced."""
+        context.ram.add(Tenant(replica.stream, replica.slots.folder, replica.building_lock, self._leave_ram))
 
     # -- what restores it -----------------------------------------------------------------------------------
 
@@ -125,7 +127,17 @@ class BaselinePlacement:
         held_bytes = sum(slot.layout.size for slot in slots.slots())
         if slots.folder.is_in_ram and slots.leases.count():  # a second copy may not be free for this version
             held_bytes = min(held_bytes, size_bytes)
+        await self._context.ram.claim(slots.folder, size_bytes, held_bytes)
         return "" if await asyncio.to_thread(slots.folder.belongs_in_ram, size_bytes, held_bytes) else NO_ROOM
+
+    async def _leave_ram(self) -> None:
+        """Give way to another stream, unless a reader would keep the memory anyway. Hold the build lock."""
+        if not self._slots.leases.count():
+            await finish(asyncio.to_thread(self._slots.drop_standby))
+            await self.protect()  # without a chain, it moves the slots itself and syncs them
+            if self._slots.folder.is_in_ram:
+                await self._relocate()
+            self._replica.versions.checked()
 
     async def _relocate(self) -> None:
         await finish(asyncio.to_thread(self._replica.builder.early.roll_back))

@@ -89,7 +89,7 @@ class Budget(NamedTuple):
 
     @classmethod
     def of_this_process(cls) -> Self:
-        """Return the budget that this process's affinity, cgroup and limits allow. It leaves half of the memory alone."""
+        """Return the budget that this process's affinity and limits allow. It leaves half of the memory alone."""
         cores, quota = min(len(os.sched_getaffinity(0)), affordable_threads()), cpu_quota()
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         memory = min(physical, memory_limit_bytes() or physical)

@@ -20,9 +20,10 @@ from ..client.errors import LocalError
 from ..client.fleet import Registration
 from ..config.home import Home
 from ..config.schema import Config
-from ..errors import DaemonError, Exit, HomeError, InUseError
+from ..errors import DaemonError, Exit, HomeError, InUseError, UnreachableError
 from ..runtime import home_holder
 from .base import Repository
+from .patience import Patience
 from .processes import Process, Processes, child_environment, describe_exit
 
 _log: Final = structlog.get_logger(__name__)
@@ -35,6 +36,8 @@ _LEAVE_S: Final = 5.0
 """How long `leave` gets to lock the home after it has stopped the daemon."""
 _HUNG_S: Final = 300.0
 _MAX_RESTART_S: Final = 30.0
+_FIRST_STARTS: Final = 5
+"""A daemon that has never answered is given up after so many starts."""
 _PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
 _SILENT_S: Final = 2.0
 """A daemon that is silent for this long is not waited for. It still drains its tunnels when it is stopped."""
@@ -58,6 +61,7 @@ class DaemonSupervisor:
         self._stream, self._base = stream, base
         self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
         self._process: Process | None = None
+        self._has_answered, self._silence = False, Patience()
 
     def reload(self) -> None:
         """Have our own daemon read config.toml again."""
@@ -74,6 +78,7 @@ class DaemonSupervisor:
                 return
             if isinstance(self._base, Repository):
                 self._base = await self._base.download(self._processes, is_needed=not self._has_version())
+                self._silence.note("")
                 continue
             began_s = time.monotonic()
             code = await self._run_once()
@@ -84,6 +89,9 @@ class DaemonSupervisor:
             failures = failures + 1 if time.monotonic() - began_s < _HUNG_S else 1
             delay_s = _LEAVE_S if code == Exit.OK else doubled(0.5, failures - 1, _MAX_RESTART_S)
             why = "does not answer" if code is None else describe_exit(code)
+            if not self._has_answered and failures >= _FIRST_STARTS:
+                raise UnreachableError(f"the daemon failed to start {failures} times: it {why}", remedy="see its log")
+            self._silence.note(f"the daemon does not stay up: it {why}")
             _log.warning("restarting the daemon", reason=f"it {why}", delay_s=delay_s)
             await asyncio.sleep(delay_s)
 
@@ -117,7 +125,7 @@ class DaemonSupervisor:
         base = ["--base", f"{self._stream}={self._base}"] if self._base else []
         line = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon", *self._options, *base]
         async with self._processes.run(line, child_environment(), stop_s=STOP_S) as process:
-            answered_s = None  # a start may rebuild the catalog, which has no time limit
+            answered_s = None  # a start may rebuild the catalog, which may take far longer than `_HUNG_S`
             try:
                 while (code := await process.wait_for(_POLL_S)) is None:
                     if await self._answers():
@@ -129,10 +137,14 @@ class DaemonSupervisor:
         return code
 
     async def _answers(self) -> bool:
+        """Raises GaveUpError once no daemon has answered for too long."""
         try:
             await self._client.streams()
-        except LocalError:
+        except LocalError as error:
+            self._silence.note(f"the daemon of {self._home.root} does not answer ({error.detail})")
             return False
+        self._has_answered = True
+        self._silence.note("")
         return True
 
 

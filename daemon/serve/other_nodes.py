@@ -43,6 +43,11 @@ class OtherNodes:
         del version
         return None
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether every rank has a node on which the engine could start."""
+        return True
+
     def common_files(self, own: int) -> int | None:
         """Return the oldest version to which all nodes can bring their files, or None if that is not known."""
         return own

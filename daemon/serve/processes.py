@@ -14,6 +14,7 @@ from typing import IO, Final
 from ..runtime.threads import finish
 from . import keeper
 from .engine_output import Tail, find_cause
+from .patience import Patience
 
 _POLL_S: Final = 0.1
 _FOR_SERVE_ONLY: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")
@@ -114,10 +115,13 @@ class Processes:
 
     async def _end(self, child: subprocess.Popen[bytes], process: Process) -> None:
         child.terminate()
-        code = await process.wait()
+        patience, stuck = Patience(), "a process survives SIGKILL, as in a hung GPU driver or mount; reboot this host"
+        while (code := await process.wait_for(1.0)) is None:
+            patience.note(stuck)
         self._spared.discard(child.pid)
         assert child.stdin is not None
         child.stdin.close()
-        while code < 0 and keeper.kill_children(self._spared):  # noqa: ASYNC110 -- as in `Process.wait`
+        while code < 0 and keeper.kill_children(self._spared):
+            patience.note(stuck)
             await asyncio.sleep(_POLL_S / 10)
         await process.drain()

@@ -31,6 +31,7 @@ from ..runtime.threads import first
 from .model_folder import Survey, survey
 from .older_copy import OlderCopy
 from .other_nodes import OtherNodes
+from .patience import require_member
 from .starts import Elsewhere, Failure, HostBrokenError, Starts
 from .weights import Bars, lease_current, release
 
@@ -80,7 +81,7 @@ class VersionChoice:
         """The start-up files and the survey of the last successful start."""
 
     async def lease(self, holds: contextlib.AsyncExitStack) -> AsyncLease:
-        """Lease the version to start on into `holds`, however long that takes. Raises HostBrokenError."""
+        """Lease the version to start on into `holds`. Raises HostBrokenError, and as `lease_current` does."""
         starts, insists = self._starts, False
         if (refused := self._updater.state.model.last_refused) and refused is not self._refused:
             self._refused = refused
@@ -109,6 +110,7 @@ class VersionChoice:
             else:
                 insists = True
                 if version == failure.version and not starts.blames_host:
+                    await require_member(self._client)
                     self._tell(f"waiting for a newer version, because {found} and {failure.why}", False)
                     await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
 

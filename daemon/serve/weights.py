@@ -13,7 +13,9 @@ from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
 from ..client.schemas import Backlog, ClusterStream, StreamState, StreamStatus, VersionInfo
 from ..config.units import format_size
+from ..errors import Exit
 from .other_nodes import OtherNodes
+from .patience import Patience, require_member
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens progress bars. Their callback takes a stage's name, the bytes done and the total bytes."""
@@ -46,17 +48,20 @@ async def lease_current(
     others: OtherNodes,
     older: Older | None = None,
 ) -> AsyncLease:
-    """Lease the stream's current version, or the `older` one, on all nodes into `holds`, however long that takes.
+    """Lease the stream's current version, or the `older` one, on all nodes into `holds`.
 
     `tell` receives status lines, each with a flag that marks frequent progress figures.
 
     A host that is behind first catches up with the version that was the latest when the wait began, and ignores later
     ones. It takes the version that it has if the download stalls, or if other readers leave no slot for the update.
+
+    Raises DaemonError if no version can come: see `patience`.
     """
-    goal = _Goal()
+    goal, patience = _Goal(), Patience()
     with contextlib.ExitStack() as display:
         show = None
         while True:
+            obstacle, is_empty = "", False
             try:
                 status = await client.status(stream)
                 awaited, backlog = None, await client._backlog(stream)  # noqa: SLF001
@@ -74,18 +79,30 @@ async def lease_current(
                             tell(f"verifying the files of version {current.version}", False)
                         return await holds.enter_async_context(others.holding(client, current))
             except UnknownStreamError:
-                tell(await _unheard(client, stream, goal), False)
-            except NotRunningError:
+                text, is_stuck = await _unheard(client, stream, goal)
+                obstacle, is_empty = text if is_stuck else "", True
+                tell(text, False)
+            except NotRunningError as error:
+                obstacle = str(error)
                 tell("waiting for the daemon", False)
             except LocalError as error:
+                obstacle = str(error) if error.exit in {Exit.REFUSED, Exit.BAD_INPUT} else ""
                 tell(f"waiting for the weights: {error}", False)
             else:
                 if bars and status.progress:
                     show = show or display.enter_context(bars())
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
+                is_empty = status.current is None and status.progress is None
+                if awaited and not others.is_complete:
+                    obstacle = awaited[0]
+                elif status.state == StreamState.SEEDING:
+                    obstacle = describe(status)
                 if not (awaited or status.head or status.progress):
-                    awaited = await _unheard(client, stream, goal), False
+                    awaited = (await _unheard(client, stream, goal))[0], False
                 tell(*awaited or (describe(status), status.progress is not None))
+            patience.note(obstacle)
+            if is_empty:
+                await require_member(client)
             await asyncio.sleep(_POLL_S)
 
 
@@ -95,20 +112,20 @@ async def release(holds: contextlib.AsyncExitStack) -> None:
         await holds.aclose()
 
 
-async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> str:
-    """Describe the wait for a stream of which the daemon knows no version."""
+async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> tuple[str, bool]:
+    """Describe the wait for a stream of which the daemon knows no version, and say whether it needs an operator."""
     if goal.is_early():
-        return f"asking the cluster for the latest version of stream {stream}"
+        return f"asking the cluster for the latest version of stream {stream}", False
     known: dict[str, ClusterStream] = {}
     with contextlib.suppress(LocalError):
         known = {each.stream: each for each in (await client.cluster_streams()).streams if not each.deleted}
     if (found := known.get(stream)) and found.version is not None:
         if not found.followed:
-            return f"waiting for the daemon to follow stream {stream}; see streams.follow in its config.toml"
-        return f"waiting for the daemon to open stream {stream}; see 'patchswarm status'"
+            return f"waiting for the daemon to follow stream {stream}; see streams.follow in its config.toml", True
+        return f"waiting for the daemon to open stream {stream}; see 'patchswarm status'", True
     is_unknown = known and not found  # it may be misspelled
     others = f"; so far the cluster has only {', '.join(list(known)[:8])}" if is_unknown else ""
-    return f"waiting for the first version of stream {stream}{others}"
+    return f"waiting for the first version of stream {stream}{others}", False
 
 
 class _Goal:

@@ -129,6 +129,7 @@ class NodeService:
         self._patches = patches
         self._slot_dir = slot_dir
         self._slots = slots
+        self.baseline_place: Callable[[str], str | None] = lambda _stream: None
         self._deltas = DeltaCache(driver)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
@@ -173,6 +174,7 @@ class NodeService:
             head_age_s=self._watch.head_age_s(stream),
             doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
             files=stream_files(replica),
+            baseline=self.baseline_place(stream),
             durability=durability(self._driver.swarm, stream) if self._publisher.owns(stream) else None,
         )
 

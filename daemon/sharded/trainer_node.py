@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, verify
 from ...storage.errors import SlotGoneError, SlotsBusyError, StorageError
 from ...storage.patch.sources import Parent
+from ...storage.ram_folder import RamFolder
 from ...storage.shares.baseline import Baseline
 from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
@@ -28,6 +30,7 @@ from ..config.schema import Config
 from ..errors import ConflictError, RefusedError
 from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
 from ..publish.context import PublishContext
+from ..publish.ram_tenants import Tenant
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import delete_chunks
@@ -145,6 +148,11 @@ class TrainerNode:
         reader = baseline.reader(version.attempt) if version and baseline else None
         return reader.pieces(number * BLOCK_BYTES, BLOCK_BYTES) if reader else []
 
+    def share_folder(self, stream: str) -> RamFolder | None:
+        """Return the folder of this node's share, if it has one."""
+        share = self._baselines.get(stream)
+        return share.place if share and (share.committed.checksums or share.pending.checksums) else None
+
     def pending_chunks(self) -> list[bytes]:
         """Return this node's chunks of the publishes whose outcome it has not learned."""
         return [name for baseline in self._baselines.values() for name in baseline.pending.chunks]
@@ -204,12 +212,14 @@ class TrainerNode:
         failed = pending.attempt != grant.parent_attempt and (pending.parent == grant.parent or self._lost_race(stream))
         is_version = not failed and self._made_by(pending.attempt) is not None
 
-        def prepare() -> None:
+        def rewind() -> None:
             for name in pending.chunks if failed else ():
                 self._context.store.remove(name)
             if is_version:  # even if a rollback has followed, since other nodes ask for the share at that version
                 baseline.confirm(pending.attempt)
             baseline.rewind(grant.parent_attempt)
+
+        def prepare() -> None:
             with going_on("the share was not moved"):
                 baseline.settle(layout.layout.size, len(grant.nodes), may_use_ram=self.may_use_ram)
             if not baseline.is_costly():
@@ -225,6 +235,10 @@ class TrainerNode:
 
         if failed:
             self._driver.give_up(pending.attempt)
+        await finish(asyncio.to_thread(rewind))
+        if self.may_use_ram:
+            with going_on("no room was made for the share"):
+                await self._context.ram.claim(baseline.place, *baseline.sizes(layout.layout.size, len(grant.nodes)))
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
         replica = self._replica(stream)
@@ -280,6 +294,7 @@ class TrainerNode:
         if self._is_deleted(stream) or not self._driver.swarm.follows(stream) or self._is_whole_again(stream):
             self._driver.set_seeding(stream, seeding=False)
             self._layouts.pop(stream, None)
+            self._context.ram.remove(baseline.place)
             await finish(asyncio.to_thread(self._baselines.pop(stream).destroy))
         elif latest is not None:
             if baseline.pending.attempt and self._made_by(baseline.pending.attempt):
@@ -325,4 +340,10 @@ class TrainerNode:
             self._baselines[stream] = Baseline(
                 self._folder / stream, self._config.storage.slot_dir / ".shares" / stream
             )
+            leave = partial(self._leave_ram, stream)
+            self._context.ram.add(Tenant(stream, self._baselines[stream].place, self._locks[stream], leave))
         return self._baselines[stream]
+
+    async def _leave_ram(self, stream: str) -> None:
+        if stream in self._baselines and stream not in self._parts:
+            await finish(asyncio.to_thread(self._baselines[stream].move, to_ram=False))

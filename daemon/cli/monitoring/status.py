@@ -165,6 +165,8 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     for s in streams:
         if s.files:
             click.echo(f"{s.stream}: {wording.files(s.files)}")
+        if s.baseline:
+            click.echo(f"{s.stream}: {wording.baseline(s.baseline)}")
         if s.durability:
             click.echo(f"{s.stream}: {wording.durability(s.durability)}")
         if s.last_error:

@@ -70,6 +70,7 @@ def picture(
     parts += [Text(f"warning: {console.printable(warning)}", style="yellow") for warning in warnings]
     parts.append(_streams(streams) if streams else Text("no streams yet", style="dim"))
     parts += [Text(f"{s.stream}: {wording.files(s.files)}", style="dim") for s in streams if s.files]
+    parts += [Text(f"{s.stream}: {wording.baseline(s.baseline)}", style="dim") for s in streams if s.baseline]
     parts += [Text(f"{s.stream}: {wording.durability(s.durability)}", style="dim") for s in streams if s.durability]
     parts += [
         Text(f"{s.stream}: {console.printable(s.last_error.detail)}", style="red") for s in streams if s.last_error

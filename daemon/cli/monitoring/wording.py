@@ -36,6 +36,11 @@ def durability(state: Durability) -> str:
     return f"{text} (see mirror.url)" if state.after_hosts_lost is None else text
 
 
+def baseline(place: str) -> str:
+    """Say where a publishing node keeps the previous version."""
+    return f"the baseline is {'in RAM' if place == 'ram' else 'on disk'}"
+
+
 def files(state: StreamFiles) -> str:
     """Say how far the files of a node that rebuilds on demand are behind, and why they were last rebuilt."""
     text = "no files yet" if state.version is None else f"files at version {state.version}"

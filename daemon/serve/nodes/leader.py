@@ -246,6 +246,11 @@ class Leader(OtherNodes):
         behind = (f"{seat.name}: {seat.state or 'fetching'}" for seat in self.seats if seat.lacks(version))
         return next(((f"waiting for {text}", True) for text in behind), None)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether no member is absent."""
+        return not any(seat.absence for seat in self.seats)
+
     def common_files(self, own: int) -> int | None:
         """Return the newest version that any node's files have, since files cannot be rebuilt backwards.
 

@@ -32,6 +32,7 @@ from ..engine import STOP_S
 from ..engine_command import EngineCommand
 from ..older_copy import OlderCopy
 from ..other_nodes import FOLDER
+from ..patience import Patience
 from ..processes import Processes, describe_exit
 from ..weights import describe
 from .credentials import Credentials, node_of
@@ -150,9 +151,11 @@ class MemberNode:
     async def keep_contact(self, port: int) -> None:
         """Send reports to the leader and follow its orders, until cancelled.
 
-        `port` is that of this node's gateway. Raises BadInputError if the leader refuses this node permanently.
+        `port` is that of this node's gateway. Raises BadInputError if the leader refuses this node permanently,
+        and GaveUpError if it stays out of reach.
         """
         self._update(port=port)
+        patience = Patience()
         connector = aiohttp.TCPConnector(ssl=self._credentials.client, use_dns_cache=False)
         timeout, heard_s = aiohttp.ClientTimeout(_ANSWER_S), time.monotonic()
         async with contextlib.AsyncExitStack() as stack:
@@ -171,6 +174,7 @@ class MemberNode:
                     self._problem = f"waiting for node 0 at {self._leader}, its --group-port: {answer.reason}"
                     if time.monotonic() - heard_s > SILENT_S:
                         self._obey(Order())
+                patience.note(self._problem)
                 running = f"running {self._command.kind} as node {self._state.rank}"
                 self._tell(
                     self._problem or (running if self._state.running else "waiting for node 0 to start the engine")

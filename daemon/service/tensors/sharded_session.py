@@ -21,6 +21,7 @@ from ....protocol.wire.layout import Role
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
 from ....storage.checkpoint.reader import Source
+from ....storage.limits import exhaustion
 from ....storage.shares.batches import PlacedBatch
 from ...api.problems import told_of
 from ...client.errors import (
@@ -270,7 +271,7 @@ def _as_local(error: Exception) -> LocalError:
             return PublishBusyError(str(error), remedy="")
         case ProtocolError():
             return InvalidRequestError(str(error), remedy="")
-        case OSError():
+        case OSError() if not exhaustion(error):
             return StorageFailedError(str(error))
         case _:
             return told_of(error, "publishing from shared memory", "publish failed")

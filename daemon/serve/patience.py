@@ -1,0 +1,51 @@
+"""End the waits of `serve` and `train` that only an operator could end.
+
+A download, a rebuild and the wait for a version that is yet to be published have no limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Final
+
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
+from ..config.units import format_duration
+from ..errors import DaemonError, Exit, HomeError, RefusedError
+
+LIMIT_S: Final = 3600.0
+"""Enough for a daemon to rebuild its catalog, and for a node to reboot or be replaced."""
+
+
+class GaveUpError(DaemonError):
+    """An obstacle has lasted for the whole limit."""
+
+    exit = Exit.TIMEOUT
+
+
+class Patience:
+    """Measures how long one wait has been obstructed without a break."""
+
+    def __init__(self) -> None:
+        self._since_s: float | None = None
+
+    def note(self, obstacle: str) -> None:
+        """Record what is in the way now, or "" if nothing is. Raises GaveUpError."""
+        if not obstacle:
+            self._since_s = None
+        elif self._since_s is None:
+            self._since_s = time.monotonic()
+        elif time.monotonic() - self._since_s > LIMIT_S:
+            raise GaveUpError(f"gave up after {format_duration(LIMIT_S)}: {obstacle}")
+
+
+async def require_member(client: AsyncClient) -> None:
+    """Raise RefusedError or HomeError if the daemon says that no peer will accept it any more."""
+    with contextlib.suppress(LocalError):
+        node = await client.node()
+        # The daemons of all releases report it in these words.
+        if revoked := next((each for each in node.problems if each.startswith("this node was revoked")), ""):
+            raise RefusedError(revoked)
+        if node.certificate_ends_at < time.time() and not any(peer.connected for peer in await client.peers()):
+            raise HomeError("this node's certificate has expired", remedy="start again with a valid token")
