@@ -85,10 +85,7 @@ class History:
     async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
         """Publish a retained version's files as the next version."""
         if self._catch_up is not None:
-            try:
-                await self._catch_up()
-            except RefusedError as error:
-                raise NotPublisherError(str(error), remedy="") from None
+            await self._catch_up()
         if not self._service.status(stream).publisher:
             raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
         async with self._changing:

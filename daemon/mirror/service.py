@@ -24,6 +24,7 @@ from ..errors import BadInputError, DaemonError
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..runtime.threads import cancellable
+from .head_address import keep_addresses
 from .record import current_record, inherited_url, signed_before, written_records
 
 RETRY_S: Final = 10.0
@@ -166,6 +167,7 @@ class _Session:
         if is_own and bucket.is_writable and service.key is not None:
             look = partial(self.reader.look, must_exist=True)
             self.writer = Writer(bucket, context, service.key, owns, look, service.replica)
+        self._keep_addresses = partial(keep_addresses, bucket, context.driver)
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
             self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
@@ -189,6 +191,8 @@ class _Session:
         async with asyncio.TaskGroup() as tasks:
             if self.is_own:
                 tasks.create_task(self._check())
+            if self.writer is not None:
+                tasks.create_task(self._supervise("address writer", self._keep_addresses))
             for name, each in ("reader", self.reader), ("part uploader", self._parts), ("writer", self.writer):
                 if each is not None:
                     tasks.create_task(self._supervise(name, each.run))

@@ -57,7 +57,10 @@ class DialPolicy:
         seeds = [parse_address(address)[0] for address in node.seeds]
         self.has_proxy = bool(node.proxy)
         self._node = node
-        self._seeds = frozenset(node.seeds)
+        self.configured = frozenset(node.seeds)
+        """The addresses that the operator has given, to which no rule applies."""
+        self.unlimited: frozenset[str] = frozenset()
+        """The issuers' addresses. A trainer's retries during an outage must not use up their dials."""
         self._networks = tuple(ipaddress.ip_network(each) for each in node.dial_networks)
         self._on_loopback = any(_is_loopback(host) for host in (*own, *seeds))
         self._clock = clock
@@ -85,19 +88,20 @@ class DialPolicy:
         if self._node.proxy_for(address) is None:
             return await self._look_up(address)
         host, port = parse_address(address)
-        if address not in self._seeds:
+        if address not in self.configured:
             try:
                 async with asyncio.timeout(_LOOKUP_S):
                     await self._look_up(address)
             except (socket.gaierror, TimeoutError):
-                self._count(host.lower())
+                if address not in self.unlimited:
+                    self._count(host.lower())
         return [(host, port)]
 
     async def _look_up(self, address: str) -> list[tuple[str, int]]:
         host, port = parse_address(address)
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         places = list(dict.fromkeys(str(each[4][0]) for each in found))
-        if address in self._seeds:
+        if address in self.configured:
             return [(place, port) for place in places]
         allowed = []
         refusal = ReachError(f"{address} is a loopback, link-local or reserved address: allow it in node.dial_networks")
@@ -105,7 +109,7 @@ class DialPolicy:
             ip = _plain(ipaddress.ip_address(place.partition("%")[0]))
             if self.allows(ip):
                 try:
-                    if not ip.is_loopback:  # which was explicitly allowed, and may host many nodes
+                    if not (ip.is_loopback or address in self.unlimited):  # loopback may host many nodes
                         self._count(str(ip))
                     allowed.append((place, port))
                 except ReachError as error:

@@ -35,7 +35,7 @@ from ...protocol.swarm.effects import (
     Withdraw,
 )
 from ...protocol.wire.encryption import open_blob
-from ...protocol.wire.manifest import CheckResult, EngineState, Head, Revocation, StreamRecord
+from ...protocol.wire.manifest import CheckResult, EngineState, Head, Locator, Revocation, StreamRecord
 from ...protocol.wire.messages import ObjectKind, Renew, Renewed
 from ...protocol.wire.reports import Order
 from ...protocol.wire.serialization import pack
@@ -48,7 +48,7 @@ from ..mirror.fence import Fence
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
-from ..pki.known_peers import stored_peers
+from ..pki.known_peers import locator_of, stored_peers
 from ..pki.renewal import CertificateRenewal
 from ..pki.term import Term
 from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
@@ -102,6 +102,7 @@ class SwarmDriver:
         self.view = View(self.swarm)
         self.node = identity.node_id
         self.identity = identity
+        self.addresses = config.node.addresses
         self.wants_snapshot: set[str] = set()
         """The streams whose mirror cannot reach the latest version with the chunks that the fleet still has."""
         self.term = Term(identity.keys.parent, self._announce_soon, is_fenced=config.mirror.fence)
@@ -118,6 +119,7 @@ class SwarmDriver:
         self.publish_tls = identity.client_tls()
         self.publish_tls.set_alpn_protocols([ALPN_PUBLISH])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
+        self._record.locator = locator_of(identity, config.mirror.url)
         self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
         self.swarm.downloader.planner.prefers_steps = self._record.on_demand
         self.peers.chunk_io.syncs = identity.publisher_key is not None  # trainer nodes leave once a step is here
@@ -403,7 +405,24 @@ class SwarmDriver:
             self._record.trainers = streams
             self._announce_record()
 
+    @property
+    def locator(self) -> Locator | None:
+        """Where this head writes its addresses, if it has a mirror."""
+        return self._record.locator
+
+    def set_mirror(self, url: str) -> None:
+        """Advertise the locator that follows from `mirror.url`."""
+        if (locator := locator_of(self.identity, url)) != self._record.locator:
+            self._record.locator = locator
+            self._announce_record()
+
+    def announce_evidence(self) -> None:
+        """Advertise a change of the core's `survived` or `unconfirmed`."""
+        if (self._record.survived, self._record.unconfirmed) != (self.swarm.survived, bool(self.swarm.unconfirmed())):
+            self._announce_record()
+
     def _announce_record(self) -> None:
+        self._record.survived, self._record.unconfirmed = self.swarm.survived, bool(self.swarm.unconfirmed())
         if self.term.replaced.is_set():
             return  # earlier releases would take it for the new head's
         self._record.term = self.term.number

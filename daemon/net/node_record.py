@@ -21,6 +21,7 @@ from ...protocol.wire.manifest import (
     CheckResult,
     EngineState,
     Head,
+    Locator,
     NodeRecord,
 )
 from ...protocol.wire.messages import ObjectKind
@@ -76,6 +77,9 @@ class OwnRecord:
         """By stream, the version of a partial copy, and whether it needs patches with one band."""
         self.site = site
         self.stopped = False
+        self.locator: Locator | None = None
+        self.unconfirmed = False
+        self.survived: tuple[bytes, ...] = ()
         self.follow: tuple[str, ...] = ("*",)
         self.seeding: tuple[str, ...] = ()
         self.routing: tuple[str, ...] = ()
@@ -153,6 +157,9 @@ class OwnRecord:
             release=__version__[:MAX_RELEASE],
             unreliable=tuple((self.given_up | damaged).items())[-MAX_STREAMS:],
             term=self.term,
+            locator=self.locator,
+            unconfirmed=self.unconfirmed,
+            survived=self.survived,
         )
         return sign(record, own.node_key)
 

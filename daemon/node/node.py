@@ -45,9 +45,11 @@ from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
 from ..history.service import History
+from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
 from ..net.data.receiver import ChunkStored
 from ..net.driver import LocalEffect, SwarmDriver
+from ..net.head_search import HeadSearch
 from ..net.listener import bind
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
@@ -57,6 +59,7 @@ from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..publish.heartbeat import Heartbeat
 from ..publish.publisher import Publisher
+from ..publish.restore_evidence import RestoreEvidence
 from ..publish.restore_guard import Backup, wait_for_parent, wait_for_peers
 from ..publish.snapshots import Snapshots
 from ..replica.block_reader import BlockReader
@@ -173,6 +176,7 @@ class Node:
         self.unusable: dict[str, str] = {}
         """Why each stream whose slots could not be opened failed."""
         self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
+        self._evidence = RestoreEvidence(self.driver)
         if NOT_SERVED in config.streams.follow:
             served = filter(config.streams.follows, served_streams.load(chunks.parent))
             self.driver.swarm.set_follow(tuple(served), time.monotonic())
@@ -309,10 +313,13 @@ class Node:
             self._tasks.create_task(self._routing.run())
             self._tasks.create_task(self._run_fleet())
             if self._key is not None:
+                self._tasks.create_task(self._evidence.run())
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
                 self._tasks.create_task(self._remote_trainers.run())
                 self._tasks.create_task(self.driver.fence.run())
             self._tasks.create_task(self._mirroring.run())
+            locate = AddressReader(lambda: self.config.mirror.url)
+            self._tasks.create_task(HeadSearch(self.driver, self.config.node.seeds, locate).run())
             gateway, stop_gateway = None, asyncio.Event()
             if self.config.gateway.listen:
                 settings = configured(self.config.gateway, local.socket)
@@ -340,6 +347,7 @@ class Node:
         self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)
         self._mirroring.config = config.mirror
+        self.driver.set_mirror(config.mirror.url)
         self.driver.fence.reconfigure(config.mirror)
         for upkeep in self.upkeeps.values():
             upkeep.set_pace(every_s=config.storage.verify_every_s, share=config.storage.upkeep_share)
@@ -446,7 +454,13 @@ class Node:
         """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
         retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
-        return self.driver.fence.problems() + self._mirroring.problems() + bases + self._gateway_problems()
+        return (
+            self.driver.fence.problems()
+            + self._evidence.problems()
+            + self._mirroring.problems()
+            + bases
+            + self._gateway_problems()
+        )
 
     def _take(self, effect: LocalEffect) -> None:
         """Handle an effect of the swarm that concerns this host."""

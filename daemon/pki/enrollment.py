@@ -11,7 +11,7 @@ import datetime as dt
 import os
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -58,7 +58,7 @@ from ..errors import BadInputError, DaemonError, RefusedError, UnreachableError
 from . import ca, identity, invites, issuers, tls
 from .identity import Identity
 from .issuers import ClusterView
-from .known_peers import store_peers
+from .known_peers import Locate, give_addresses, given_addresses, locator_of, store_locators, store_peers
 from .publish_right import PublishRight
 from .stored import read_gossip
 
@@ -67,6 +67,9 @@ EXCHANGE_TIMEOUT_S: Final = 10.0
 
 TAIL_TIMEOUT_S: Final = 2.0
 """How long a new member waits for what follows its Welcome."""
+
+_MOVED_S: Final = 2.0
+"""If the first address is silent for so long, a joiner asks the mirror whether the head has moved."""
 
 _READ_BYTES: Final = 4096
 _ATTEMPTS: Final = 3
@@ -82,6 +85,7 @@ _REFUSALS: Final[dict[Reason, str]] = {
     Reason.NOT_ISSUER: "the node at this address cannot enroll others; make the token on the head",
     Reason.UNKNOWN: "the token is unknown or was withdrawn; make a new one on the head",
     Reason.EXPIRED: "the token has expired; make a new one with 'patchswarm invite' on the head or another issuer",
+    Reason.REVOKED: "this node was revoked; run 'patchswarm leave', then join again as a new node",
     Reason.USED: "the token was used already; make a new one with 'patchswarm invite' on the head or another issuer",
 }
 
@@ -131,6 +135,8 @@ class Issuer:
         members = self.cluster.members if self.cluster else Members(own.ca_public_key)
         if not issuers.is_issuer(issuers.proof_of(own), own.node_id, members):
             return Refusal(Reason.NOT_ISSUER)
+        if members.is_revoked(ca.node_id(node_key)):
+            return Refusal(Reason.REVOKED)
         if members.is_revoked(issuers.invite_key_id(request.invite)):
             return Refusal(Reason.UNKNOWN)
         if request.grant:
@@ -173,7 +179,8 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
         others = issuers.issuer_addresses(read_gossip(own, home), own.node_id)
         addresses = tuple(dict.fromkeys((*addresses, *others)))[:8]
     right = (publish, config.node.site) if publish else None
-    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant, right))
+    locator = locator_of(own, config.mirror.url)
+    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant, right, locator))
 
 
 async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, issuer: Issuer) -> None:
@@ -253,13 +260,14 @@ async def join(
     proxy: str = "",
     no_proxy: tuple[str, ...] = (),
     streams: Mapping[str, object] | None = None,
+    locate: Locate | None = None,
 ) -> Joined:
     """Enroll with a token and write the new home. Raises DaemonError, and then leaves no files.
 
     `addresses` are issuers to try before those in the token. `listen` None means every interface on the default port.
     Without `advertise`, a wildcard is advertised as the local address that reached the issuer. `storage`, `local` and
     `streams` are config sections. `told` receives progress messages. `proxy` and `no_proxy` are the keys of `[node]`; a
-    host with a proxy only dials out unless `listen`, `advertise` or `no_proxy` is given.
+    host with a proxy only dials out unless `listen`, `advertise` or `no_proxy` is given. `locate` finds a moved head.
     """
     try:
         token = decode_token(text)
@@ -279,7 +287,7 @@ async def join(
     public_key = node_key.public_key().public_bytes_raw()
     with home.making():
         config = configuration.write(home, settings)  # first, so that an invalid setting does not use up the invite
-        done = await _enroll_anywhere(token, (*addresses, *token.addresses), node_key, told, config.node)
+        done = await _enroll_anywhere(token, addresses, node_key, told, config.node, locate)
         welcome = done.welcome
         certificates = check_issued(welcome.certificate, welcome.membership, public_key, done.ca_certificate)
         identity.write_member(home, node_key, certificates, welcome.membership, done.ca_certificate)
@@ -287,10 +295,33 @@ async def join(
             PublishRight(token.publish[0], token.issuer).save(home.keys)
         if config.node.listen and not config.node.addresses:
             node["advertise"] = (format_host(done.own_host),)  # the port is that of node.listen
-        node["seeds"] = tuple(dict.fromkeys((done.address, *welcome.seeds)))
+        node["seeds"] = tuple(dict.fromkeys((done.address, *addresses, *welcome.seeds)))
         config = configuration.write(home, settings)
-    await asyncio.to_thread(_remember, home, done)
+    await asyncio.to_thread(_remember, home, token, done)
     return Joined(ca.node_id(public_key), config, done.address, bool(issuers.invite_of(welcome.membership)))
+
+
+async def rejoin(token: Token, home: Home, locate: Locate | None = None) -> None:
+    """Get a new certificate for a home's own key. Its ID, settings and weights stay. Raises DaemonError.
+
+    The membership is written last, and repeating a rejoin that was interrupted costs no further use of the token.
+    """
+    with home.lock():
+        own, node, right = Identity.load(home), Config.load(home).node, PublishRight.load(home.keys)
+        if token.publish and (right is None or right.stream != token.publish[0]):
+            raise RefusedError(
+                f"{home.root} did not join to publish {token.publish[0]}, which this token is for",
+                remedy="use a token from 'patchswarm invite' without --publish, or another --home",
+            )
+        done = await _enroll_anywhere(token, given_addresses(home.keys), own.node_key, lambda _: None, node, locate)
+        welcome = done.welcome
+        certificates = check_issued(welcome.certificate, welcome.membership, own.node_public_key, own.ca_certificate)
+        if done.address not in node.seeds:
+            give_addresses(home.keys, (done.address,))
+        if token.publish:
+            PublishRight(token.publish[0], token.issuer).save(home.keys)
+        await asyncio.to_thread(_remember, home, token, done)
+        identity.write_membership(home.keys, certificates, welcome.membership)
 
 
 @dataclass(frozen=True)
@@ -302,32 +333,61 @@ class _Enrolled:
     own_host: str
 
 
-def _remember(home: Home, done: _Enrolled) -> None:
+def _remember(home: Home, token: Token, done: _Enrolled) -> None:
     """Store the peers and records that the issuer sent. The daemon verifies the records when it starts."""
     kinds: dict[ObjectKind, type[Signable]] = {ObjectKind.STREAM: StreamRecord, ObjectKind.MIRROR: MirrorRecord}
     with contextlib.suppress(StorageError), contextlib.closing(Catalog(home.catalog)) as catalog:  # gossip has them too
         known = [each for each in done.introductions if each.kind in kinds]
         catalog.put_objects([(each.kind, object_digest(each.data, kinds[each.kind]), each.data) for each in known])
         store_peers(catalog, done.welcome.peers)
+        if token.locator:
+            store_locators(catalog, {token.issuer: token.locator})
     home.return_to_owner()
 
 
+async def _candidates(
+    token: Token, given: tuple[str, ...], node: Node, locate: Locate | None, failures: list[DaemonError]
+) -> AsyncGenerator[str, None]:
+    """Yield the addresses to try. The mirror is read only if the first one fails, and adds its error to `failures`."""
+    addresses, tried = (*given, *token.addresses), ""
+    if token.locator and locate:
+        with contextlib.suppress(TimeoutError, DaemonError):
+            async with asyncio.timeout(_MOVED_S):
+                await _fetch_ca(token, addresses[0], node.proxy_for(addresses[0]))
+            tried = addresses[0]
+        if tried:
+            yield tried
+        try:
+            addresses = (*await locate(token.issuer, token.locator), *addresses)
+        except UnreachableError as error:
+            failures.append(error)
+    for address in dict.fromkeys(addresses):
+        if address != tried:
+            yield address
+
+
 async def _enroll_anywhere(
-    token: Token, addresses: tuple[str, ...], node_key: Ed25519PrivateKey, told: Callable[[str], object], node: Node
+    token: Token,
+    given: tuple[str, ...],
+    key: Ed25519PrivateKey,
+    told: Callable[[str], object],
+    node: Node,
+    locate: Locate | None,
 ) -> _Enrolled:
     """Enroll at the first address where one of the cluster's issuers answers."""
     failures: list[DaemonError] = []
-    for address in dict.fromkeys(addresses):
-        try:
-            told(f"looking for an issuer at {address}")
-            proxy = node.proxy_for(address)
-            ca_certificate = await _fetch_ca(token, address, proxy)
-            told(f"enrolling at {address}")
-            return _Enrolled(address, ca_certificate, *await _enrol(token, address, ca_certificate, node_key, proxy))
-        except _TokenRefusedError:
-            raise
-        except (UnreachableError, RefusedError) as error:
-            failures.append(error)
+    async with contextlib.aclosing(_candidates(token, given, node, locate, failures)) as addresses:
+        async for address in addresses:
+            try:
+                told(f"looking for an issuer at {address}")
+                proxy = node.proxy_for(address)
+                ca_certificate = await _fetch_ca(token, address, proxy)
+                told(f"enrolling at {address}")
+                return _Enrolled(address, ca_certificate, *await _enrol(token, address, ca_certificate, key, proxy))
+            except _TokenRefusedError:
+                raise
+            except (UnreachableError, RefusedError) as error:
+                failures.append(error)
     if all(isinstance(each, UnreachableError) for each in failures):
         remedy = _SEE
         if node.proxy:

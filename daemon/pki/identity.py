@@ -34,6 +34,7 @@ MEMBERSHIP: Final = "membership"
 ISSUER_KEY: Final = "issuer.key"
 ISSUER_CERTIFICATE: Final = "issuer.crt"
 ISSUER_RECORD: Final = "issuer"
+REJOIN: Final = "give a new token to 'patchswarm serve --join' or 'patchswarm join', which keep this home's weights"
 
 
 @dataclass(frozen=True)
@@ -157,9 +158,7 @@ class Identity:
     def check_valid(self, now: dt.datetime) -> None:
         """Raise HomeError when the certificate has ended or not yet begun."""
         if now >= self.not_after:
-            raise HomeError(
-                f"{self.keys / NODE_CERTIFICATE}: expired on {self.not_after:%Y-%m-%d}; get a new invite and join again"
-            )
+            raise HomeError(f"{self.keys / NODE_CERTIFICATE}: expired on {self.not_after:%Y-%m-%d}; {REJOIN}")
         if now < self.certificate.not_valid_before_utc:
             raise HomeError(
                 f"{self.keys / NODE_CERTIFICATE}: begins on {self.certificate.not_valid_before_utc:%Y-%m-%d}; "

@@ -101,7 +101,7 @@ class CertificateRenewal:
         yield from self.copies.problems()
         left = self._certificate.not_valid_after_utc - now
         if left <= dt.timedelta(0):
-            yield "this node's certificate has expired: make a new home and join again"
+            yield f"this node's certificate has expired: stop its daemon, and {identity.REJOIN}"
         elif self._life(now) >= ALARM_AT:
             yield (
                 f"this node's certificate ends in {left.total_seconds() / 86400:.1f} days and nobody renews it: "

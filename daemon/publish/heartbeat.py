@@ -40,7 +40,7 @@ class Heartbeat:
 
     def say(self, unix_s: int) -> None:
         """Send one heartbeat per stream."""
-        if self._driver.renewal.is_copied or self._driver.term.replaced.is_set():
+        if self._driver.renewal.is_copied or self._driver.swarm.unconfirmed() or self._driver.term.replaced.is_set():
             return
         gossip = self._driver.swarm.gossip
         for stream, record in list(gossip.streams.items()):

@@ -17,8 +17,8 @@ from ...protocol.swarm.availability import DOUBT_S
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog
 from ...storage.files import Files
+from ..client.errors import UnavailableError
 from ..config.home import RESTORED
-from ..errors import RefusedError
 from ..net.driver import SwarmDriver
 from ..replica.patch_supply import STALL_S
 from ..replica.replica import Replica
@@ -34,6 +34,7 @@ _COPIES: Final = 3
 _METADATA_STALL_S: Final = DOUBT_S + 2
 """Within this time, a peer that has failed once is asked again."""
 _POLL_S: Final = 0.1
+_SLACK_S: Final = 1.0
 _BACKUP_KEY: Final = "restored backup"
 
 
@@ -57,49 +58,27 @@ class Backup(msgspec.Struct, frozen=True):
         return f"the backup of {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(self.made_at))}"
 
 
-def is_catching_up(swarm: Swarm, home: Path, started_s: float) -> bool:
-    """Return whether a restored node, which started at this monotonic time, may not know the latest versions yet."""
-    marker, now_s, links = home / RESTORED, time.monotonic(), list(swarm.connected())
-    try:
-        needs_peer = marker.stat().st_size > 0
-    except FileNotFoundError:
-        return False
-    if swarm.downloader.mirror_fallback.unread() and (now_s < started_s + WAIT_S or not _reaches_a_copy(swarm)):
-        return True
-    followed = swarm.downloader.planner.following
-    if any(map(swarm.is_receiving_history, followed)):
-        return True
-    if any(now_s - link.since_s >= SYNC_S for link in links):
-        return now_s < started_s + WAIT_S and any(map(swarm.gossip.lacks_records, followed))
-    return needs_peer or bool(links) or now_s < started_s + WAIT_S
+def refusal(reason: str) -> UnavailableError:
+    """Return the error of a restored head that lacks evidence. Hooks wait it out."""
+    return UnavailableError(
+        f"this head was restored from a backup, and signs nothing until it knows the latest version: {reason}",
+        remedy="let the hosts reach it, or run 'patchswarm publisher confirm' on it if no later version exists",
+    )
 
 
-def _reaches_a_copy(swarm: Swarm) -> bool:
-    """Whether a peer has any version. A node that has just joined knows no more than the backup."""
-    return any(peer.record and peer.record.all_heads for peer in swarm.connected())
+async def wait_for_evidence(swarm: Swarm) -> None:
+    """Wait a while until a restored head knows the latest versions; see `restore_evidence`. Raises UnavailableError."""
+    until_s = time.monotonic() + WAIT_S + SYNC_S + _SLACK_S
+    while reason := swarm.unconfirmed():
+        if time.monotonic() >= until_s and not any(map(swarm.is_receiving_history, swarm.downloader.planner.following)):
+            raise refusal(reason)
+        await asyncio.sleep(_POLL_S)
 
 
 async def wait_for_peers(swarm: Swarm, home: Path) -> None:
-    """Delay the first publish after a restore until the mirror and the peers have reported their latest versions.
-
-    Raises RefusedError if none is reached and the marker is not empty: the backup listed peers, or the head has moved.
-    It also does if the mirror cannot be read and no peer has a version.
-    """
-    marker, started_s = home / RESTORED, time.monotonic()
-    while is_catching_up(swarm, home, started_s):
-        cause = swarm.downloader.mirror_fallback.unread()
-        if cause and time.monotonic() >= started_s + WAIT_S and not _reaches_a_copy(swarm):
-            raise RefusedError(
-                f"this head was restored from a backup and its mirror may hold later versions ({cause}): "
-                f"make the mirror readable, or delete {marker} if nothing was published after the backup"
-            )
-        if not any(swarm.connected()) and time.monotonic() >= started_s + WAIT_S and marker.stat().st_size:
-            raise RefusedError(
-                "this head was restored from a backup and reaches no peer, so it may not know the latest version: "
-                f"start a peer or add one to node.seeds, or delete {marker} if nothing was published after the backup"
-            )
-        await asyncio.sleep(_POLL_S)
-    if marker.exists():
+    """Do as `wait_for_evidence` before a publish, which ends a home's time as a restored one."""
+    await wait_for_evidence(swarm)
+    if (marker := home / RESTORED).exists():
         marker.unlink(missing_ok=True)
 
 

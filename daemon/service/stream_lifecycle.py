@@ -26,7 +26,6 @@ from ..config.schema import NOT_SERVED, Config
 from ..errors import HomeError
 from ..pki.identity import Identity
 from ..publish.context import PublishContext
-from ..publish.restore_guard import is_catching_up
 from ..replica.replica import Replica
 from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
@@ -65,7 +64,6 @@ class StreamLifecycle:
         self._gossip = context.driver.swarm.gossip
         self._pins = pins
         self._inventory = StateInventory(context.store.root.parent, host.config.storage.slot_dir)
-        self._started_s = time.monotonic()
         self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
         self._blocked: dict[str, str] = {}
         self.freeing: set[str] = set()
@@ -157,7 +155,7 @@ class StreamLifecycle:
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
-        catching_up = is_catching_up(self._swarm, self._inventory.home, self._started_s)
+        catching_up = bool(self._swarm.unconfirmed())
         return ClusterStreams(
             streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
         )

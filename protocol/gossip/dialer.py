@@ -35,6 +35,16 @@ class Dialer:
         self._chance = chance
         self._tries: dict[str, _Try] = {}
         self._has_looked = False
+        self._sought: tuple[str, ...] = ()
+        self._seek_s = LAST_RETRY_S
+        self.needs_seeds = False
+        """Whether to dial the seeds even with enough peers."""
+
+    def seek(self, addresses: Iterable[str], every_s: float, now_s: float) -> None:
+        """Dial these addresses too, with at most `every_s` between attempts, until the next call."""
+        self._sought, self._seek_s = tuple(addresses), every_s
+        for attempt in filter(None, map(self._tries.get, self._sought)):
+            attempt.next_s = min(attempt.next_s, now_s + every_s)
 
     def due(
         self,
@@ -57,13 +67,14 @@ class Dialer:
                 if address not in known or known[address] in connected:
                     known[address] = node
         mine = nodes[me].addresses if me in nodes else ()
-        candidates = dict.fromkeys(self._seeds if len(connected) < ENOUGH else (), b"") | known
+        seeds = self._seeds if self.needs_seeds or len(connected) < ENOUGH else ()
+        candidates = dict.fromkeys((*self._sought, *seeds), b"") | known
         for address in [address for address, attempt in self._tries.items() if not attempt.dialling]:
-            if address not in known and address not in self._seeds:
+            if address not in candidates and address not in self._seeds:
                 del self._tries[address]
         dialling = {known.get(address) or attempt.node for address, attempt in self._tries.items() if attempt.dialling}
         due: list[str] = []
-        for address, owner in sorted(candidates.items(), key=lambda item: self._failures(item[0])):
+        for address, owner in sorted(candidates.items(), key=lambda item: self._rank(item[0])):
             node = owner or self._node_at(address)
             if node in connected or (node and node in dialling) or address in mine:
                 continue
@@ -81,7 +92,7 @@ class Dialer:
     def failed(self, address: str, now_s: float) -> None:
         """Back off exponentially, with jitter, after a dial failed or its connection ended."""
         attempt = self._tries.setdefault(address, _Try())
-        wait_s = doubled(FIRST_RETRY_S, attempt.failures, LAST_RETRY_S)
+        wait_s = doubled(FIRST_RETRY_S, attempt.failures, self._seek_s if address in self._sought else LAST_RETRY_S)
         attempt.failures += 1
         attempt.dialling = False
         attempt.next_s = now_s + wait_s * self._chance.uniform(0.5, 1.0)
@@ -99,10 +110,10 @@ class Dialer:
             if attempt is not None and attempt.failures and not attempt.dialling:
                 attempt.next_s = min(attempt.next_s, now_s)
 
-    def _failures(self, address: str) -> int:
+    def _rank(self, address: str) -> tuple[bool, int]:
         """Return the sort key that keeps dead addresses from starving those listed after them."""
         attempt = self._tries.get(address)
-        return attempt.failures if attempt else 0
+        return address not in self._sought, attempt.failures if attempt else 0
 
     def _node_at(self, address: str) -> bytes:
         attempt = self._tries.get(address)

@@ -22,7 +22,7 @@ from ..gossip.topology import FULL_MESH, Topology, label_of
 from ..ids import digest, matches_stream, short
 from ..rng import Rng
 from ..scheduler.downloader import Downloader
-from ..wire.manifest import COUNTING_REVISION, FOLLOWERS_REVISION, Beacon, NodeRecord, Revocation
+from ..wire.manifest import COUNTING_REVISION, FOLLOWERS_REVISION, MAX_SURVIVED, Beacon, NodeRecord, Revocation
 from ..wire.messages import (
     PROTOCOL_VERSION,
     BlockReject,
@@ -129,7 +129,11 @@ class Swarm:
         self.reports = ReportTree(self.gossip, self.peers, self._effects.append, self.node)
         self.assembling: dict[bytes, Callable[[bytes, NewChunks], None]] = {}
         """By publish ID, what takes a node's ID and its new chunks during a sharded publish on this head."""
-        self._dialer = Dialer(settings.seeds, rng)
+        self.dialer = Dialer(settings.seeds, rng)
+        self.survived: tuple[bytes, ...] = ()
+        """What this node's next record says in the field of that name."""
+        self.unconfirmed: Callable[[], str] = str
+        """Says why this head, which was restored from a backup, may not know the latest versions; or returns ""."""
         self._topology = Topology(self.gossip, self.node)
         self.scores = PeerScores()
         self._dialled: dict[int, str] = {}
@@ -225,9 +229,11 @@ class Swarm:
             return
         address = self._dialled.pop(number, None)
         if address is not None:
-            self._dialer.failed(address, now_s)
+            self.dialer.failed(address, now_s)
         if peer.record is not None:
             self.presence.lost(peer.node)
+            if peer.record.issuer_proof and not peer.record.unconfirmed and peer.node not in self.survived:
+                self.survived = (*self.survived, peer.node)[-MAX_SURVIVED:]
         self._anti_entropy.peer_lost(peer)
         self.reports.peer_lost(peer, now_s)
         self.downloader.peer_lost(peer, now_s)
@@ -241,7 +247,7 @@ class Swarm:
 
     def dial_failed(self, address: str, now_s: float) -> None:
         """Report that a `Dial` failed."""
-        self._dialer.failed(address, now_s)
+        self.dialer.failed(address, now_s)
         for node, record in self.gossip.nodes.items():
             if address in record.addresses:
                 self.presence.lost(node)
@@ -308,10 +314,10 @@ class Swarm:
         peer.record = known if known.serial > record.serial else record
         self.presence.reached(peer.node)
         if peer.number in self._dialled:
-            self._dialer.worked(self._dialled[peer.number], peer.node)
-        self._dialer.reachable(self._addresses_at(record.site), now_s)
+            self.dialer.worked(self._dialled[peer.number], peer.node)
+        self.dialer.reachable(self._addresses_at(record.site), now_s)
         if all(each is peer for each in self.connected()):  # it was cut off, and its neighbors have what it missed
-            self._dialer.reachable(self._addresses_at(self.downloader.site), now_s)
+            self.dialer.reachable(self._addresses_at(self.downloader.site), now_s)
         duplicate = self._duplicate_of(peer)
         if duplicate is not None:
             loser = duplicate if self._wins(peer, duplicate) else peer
@@ -464,7 +470,7 @@ class Swarm:
         nodes = self.gossip.nodes
         connected = {peer.node for peer in self.connected()}
         wanted = self._topology.wanted()
-        for address in self._dialer.due(nodes, self.node, wanted, connected, now_s):
+        for address in self.dialer.due(nodes, self.node, wanted, connected, now_s):
             self._effects.append(Dial(address))
         if len(connected) > FULL_MESH:
             for peer in [peer for peer in self.connected() if peer.dialled and peer.node not in wanted]:
@@ -519,6 +525,10 @@ class Swarm:
     def is_receiving_history(self, stream: str) -> bool:
         """Return whether peers are still sending old records. These come in any order, so chains have gaps."""
         return self._anti_entropy.is_receiving_history(stream)
+
+    def is_neighbor(self, node: bytes) -> bool:
+        """Return whether the topology wants a connection to a node."""
+        return node in self._topology.wanted()
 
     def connected(self) -> Iterable[PeerState]:
         """Return the peers that have sent their Hello."""

@@ -28,7 +28,7 @@ import msgspec
 
 from ..errors import MessageError, ProtocolError
 from ..ids import Counter, Digest, Key, StreamName, digest
-from .manifest import Address, IssuerBytes, Site
+from .manifest import Address, IssuerBytes, Locator, Site
 from .messages import ObjectKind
 from .serialization import pack, unpack, unpack_as
 
@@ -85,6 +85,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     grant: SignedStatement = b""
     publish: tuple[StreamName, Site] | None = None
     """The stream that the issuer lets these nodes publish, and the issuer's site."""
+    locator: Locator | None = None
+    """Where the issuer's addresses can be read if it has moved. Earlier releases ignore it."""
 
 
 def encode_token(token: Token) -> str:
@@ -138,6 +140,7 @@ class Reason(IntEnum):
     UNKNOWN = 2
     EXPIRED = 3
     USED = 4
+    REVOKED = 5
 
 
 class Authority(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=0):

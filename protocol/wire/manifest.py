@@ -22,6 +22,7 @@ MAX_KINDS: Final = 512
 MAX_CAUSE: Final = 200
 MAX_RELEASE: Final = 32
 MAX_MIRROR_URL: Final = 512
+MAX_SURVIVED: Final = 8
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
@@ -162,6 +163,13 @@ class CheckResult(msgspec.Struct, frozen=True, array_like=True):
         return cls(key, b"" if failed else passed.to_bytes((passed.bit_length() + 7) // 8, "little"), failed)
 
 
+class Locator(msgspec.Struct, frozen=True, array_like=True):
+    """The mirror that holds a head's current addresses, and the key that names and decrypts them."""
+
+    url: Annotated[str, msgspec.Meta(max_length=MAX_MIRROR_URL)]
+    key: Key
+
+
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A node's description of itself, signed by its own key. Only that node raises `serial`.
 
@@ -216,6 +224,12 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Up to this (epoch, version), the node's copy or parts of a stream are damaged, deleted or about to leave."""
     term: Counter = 0
     """Greater for a head that has replaced another. It goes before `serial`, except for releases up to 0.4.0."""
+    locator: Locator | None = None
+    """Where this head's addresses can be read after a move. It counts only in an issuer's record."""
+    unconfirmed: bool = False
+    """This head was restored from a backup, and may not know the latest versions yet."""
+    survived: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_SURVIVED)] = ()
+    """The issuers to which this incarnation has lost a connection, unless they were `unconfirmed`."""
 
     @property
     def block_heads(self) -> tuple[Head, ...]:

@@ -80,7 +80,30 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
 
 @click.group()
 def publisher() -> None:
-    """Change a stream's publisher. Stop the daemon first."""
+    """Change a stream's publisher, or let a restored head sign.
+
+    Stop the daemon before 'adopt' and 'rotate'.
+    """
+
+
+@publisher.command()
+@options.home
+@options.json
+def confirm(*, home: Home, as_json: bool) -> None:
+    """Force a restored head to sign without evidence of the latest version.
+
+    If a host has a later version than the head knows, its number is used twice. The daemon may be running.
+    """
+    from ...config.home import RESTORED, sync_folder
+
+    home.check()
+    if was_restored := (marker := home.root / RESTORED).exists():
+        marker.unlink(missing_ok=True)
+        sync_folder(home.root)
+    if as_json:
+        console.print_json({"confirmed": was_restored})
+    else:
+        click.echo("this head goes on from the versions that it knows" if was_restored else "nothing to confirm")
 
 
 @publisher.command()

@@ -112,7 +112,7 @@ def init(
     multiple=True,
     metavar="HOST:PORT",
     callback=options.addresses,
-    help="Enroll at this address first: a head that has moved, or another issuer; repeatable.",
+    help="Where a head that has moved is, or another issuer; repeatable. It also applies to a home that has joined.",
 )
 @options.home
 @_site
@@ -154,9 +154,19 @@ def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
     """Enroll this host in a cluster.
 
     TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input. Then run 'patchswarm daemon'.
-    'patchswarm serve' does both by itself.
+    'patchswarm serve' does both by itself. A home whose certificate has expired rejoins, and keeps its weights.
     """
-    _introduce(home, *enroll(read_token(token), home, quiet=as_json, **given), as_json=as_json)
+    from ...config.schema import Config
+    from ...pki.identity import Identity
+    from . import joining
+
+    token = read_token(token)
+    if not (home.is_initialised() and (given["address"] or joining.is_expiring(home))):
+        _introduce(home, *enroll(token, home, quiet=as_json, **given), as_json=as_json)
+        return
+    home.check()
+    how = "rejoined with its settings" if joining.refresh(home, token, given["address"]) else "stays"
+    _introduce(home, Identity.load(home).node_id, Config.load(home), as_json=as_json, how=how)
 
 
 def read_token(token: str) -> str:
@@ -187,6 +197,7 @@ def enroll(
 
     import uvloop
 
+    from ...mirror.head_address import AddressReader
     from ...net.offline_record import announce_enrolled
     from ...pki import enrollment
     from ...runtime.signals import with_deferred_signals
@@ -204,6 +215,7 @@ def enroll(
             streams=streams,
             addresses=address,
             told=told,
+            locate=AddressReader(),
             proxy=proxy,
             no_proxy=tuple(entry for each in no_proxy for entry in each.replace(",", " ").split()),
         )
@@ -239,7 +251,7 @@ def _local(socket: Path | None, status_page: str | None) -> dict[str, object]:
     return settings | {"tcp": status_page} if status_page else settings
 
 
-def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> None:
+def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool, how: str = "created") -> None:
     """Say what a new home is, and what to do next."""
     if as_json:
         console.print_json(
@@ -255,7 +267,7 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
             }
         )
         return
-    click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} created in {home.root}")
+    click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} {how} in {home.root}")
     if config.storage.rebuild == "on_demand":
         click.echo("it keeps one slot, and rebuilds its files only when something reads them")
     elif config.storage.slots == 1:

@@ -100,9 +100,8 @@ def _caught_up(client: Client) -> ClusterStreams:
     while (cluster := client.cluster_streams()).catching_up:
         if time.monotonic() > deadline_s:
             raise UnavailableError(
-                "this head was restored from a backup and reaches no peer, or is still receiving their records",
-                remedy="start a peer and try again, or delete the file 'restored' in the home if nothing happened "
-                "after the backup",
+                "this head was restored from a backup, and may not know the latest versions",
+                remedy="see 'patchswarm status', or run 'patchswarm publisher confirm' if no later version exists",
             )
         time.sleep(0.2)
     return cluster

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-import time
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -13,8 +12,7 @@ import click
 
 from ...config.home import Home
 from ...config.units import parse_address
-from ...errors import BadInputError, HomeError, InUseError, RefusedError
-from ...runtime.home_holder import ElsewhereError
+from ...errors import BadInputError, HomeError, RefusedError
 from .. import connect, console, options, sections
 from ..cluster import setup
 from .gateway import ACCESS, REQUESTS, TIME_LIMITS, UPDATES, gateway, section_of
@@ -26,7 +24,6 @@ if TYPE_CHECKING:
     from ...serve.main import GroupSettings
     from ...serve.nodes.group_token import GroupToken
 
-_JOIN_WAIT_S: Final = 120.0
 _HUNG_STALLS: Final = 12
 """An engine is restarted after this many times --stall-timeout. A kernel that compiles must not cost a whole start."""
 
@@ -71,10 +68,10 @@ class _Serve(sections.Command):
             --engine vllm -- --tensor-parallel-size 4
     """,
     sections={
-        "Common options": "--stream --engine --engine-env --join --site --base --gateway-listen",
+        "Common options": "--stream --engine --engine-env --join --site --address --base --gateway-listen",
         "The engine": "--lora --engine-port --group-port --max-starts",
         "Storage and status page (only when joining)": "--slot-dir --rebuild --model-size --status-page",
-        "Network (only when joining)": "--listen --advertise --address --proxy --no-proxy",
+        "Network (only when joining)": "--listen --advertise --proxy --no-proxy",
         "Updates": UPDATES,
         "Requests": REQUESTS,
         "Access to the gateway": f"--gateway-advertise {ACCESS}",
@@ -87,8 +84,8 @@ class _Serve(sections.Command):
     "token",
     envvar=[f"{options.ENVIRONMENT_PREFIX}_SERVE_JOIN", f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"],
     metavar="TOKEN",
-    help="The token from 'patchswarm invite', needed with --site the first time; '-' reads standard input.  "
-    "[default: $PATCHSWARM_JOIN_TOKEN]",
+    help="The token from 'patchswarm invite', needed with --site the first time, and once the certificate has "
+    "expired; '-' reads standard input.  [default: $PATCHSWARM_JOIN_TOKEN]",
 )
 @options.stream
 @click.option("--engine", required=True, type=click.Choice(["vllm", "sglang"]), help="The engine to start.")
@@ -297,23 +294,19 @@ def _join(
 
     from ...config.schema import NOT_SERVED
     from ...service import served_streams
+    from ..cluster.joining import make_home
 
     if joining["site"] is None:
         raise click.UsageError("Missing option '--site', which joining needs.")
     joining = joining | {"streams": {"follow": ("*", NOT_SERVED)}}
-    until_s = time.monotonic() + _JOIN_WAIT_S
-    while not home.is_initialised():
-        try:
-            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
-            served_streams.save(home.root, streams)
-            rebuild = config.storage.rebuild
-            structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)
-        except ElsewhereError:
-            raise
-        except (InUseError, HomeError) as error:
-            if not (home.is_initialised() or (isinstance(error, InUseError) and time.monotonic() < until_s)):
-                raise
-            time.sleep(0.2)
+
+    def enroll() -> None:
+        node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
+        served_streams.save(home.root, streams)
+        rebuild = config.storage.rebuild
+        structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)
+
+    make_home(home, enroll)
 
 
 def _refuse_publish_token(token: str) -> None:
@@ -347,20 +340,13 @@ def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None
 
 
 def _check_joined(home: Home, config: Config, token: str | None, joining: dict[str, Any]) -> None:
-    """Refuse a token of another cluster, and warn of options that only a new home would get."""
-    import contextlib
-
+    """Rejoin if that is needed, and warn of options that only a new home would get."""
     import structlog
 
-    from ....protocol.ids import digest
-    from ....protocol.wire.enrollment import TokenError, decode_token
-    from ...pki.identity import Identity
+    from ..cluster.joining import refresh
 
-    if token and os.access(home.keys, os.R_OK):
-        with contextlib.suppress(TokenError):  # it is not needed any more
-            if decode_token(token).authority != digest(Identity.load(home).ca_der):
-                remedy = "choose another --home, or run 'patchswarm leave' first"
-                raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
+    if refresh(home, token, joining["address"]):
+        structlog.get_logger().info("rejoined with a new certificate", home=home.root)
     stored = {name: getattr(config.node, name) for name in ("site", "listen", "advertise", "proxy")}
     stored |= {"slot_dir": config.storage.slot_dir, "rebuild": config.storage.rebuild, "status_page": config.local.tcp}
     wanted = joining | {"slot_dir": joining["slot_dir"] and joining["slot_dir"].expanduser().absolute()}

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import os
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
 from ...config.home import Home
-from ...errors import BadInputError, HomeError, InUseError, UnreachableError
+from ...errors import BadInputError, HomeError, InUseError
 from .. import options, sections
 from ..cluster import setup
 
@@ -64,6 +66,9 @@ def train(
     advertise: tuple[str, ...],
     linger_s: float,
     as_json: bool,
+    address: tuple[str, ...] = (),
+    proxy: str = "",
+    no_proxy: tuple[str, ...] = (),
 ) -> None:
     """Run a trainer that publishes from a node other than the head.
 
@@ -80,8 +85,9 @@ def train(
     from ....protocol.wire.enrollment import TokenError, decode_token
     from ...client.job import job_name
     from ...pki.publish_right import PublishRight
-    from ...serve.train import Training, free_memory, seat_in
+    from ...serve.train import HEAD_S, Training, free_memory, seat_in
     from ...telemetry import logs
+    from ..cluster import joining
 
     remedy = f"set {_TOKEN} to what 'patchswarm invite --publish STREAM' prints on the head"
     try:
@@ -99,8 +105,22 @@ def train(
     name = f"train-{digest(token.invite + socket.gethostname().encode())[:5].hex()}"
     with seat_in(folder, name, job, _is_usable) as seat:
         if seat.is_owner:
-            if not seat.home.is_initialised():
-                _join(text, seat.home, site or head_site, _with_port(listen), advertise)
+            if seat.home.is_initialised():
+                joining.refresh(seat.home, text, address, HEAD_S)
+            else:
+                enroll = partial(
+                    setup.enroll,
+                    text,
+                    seat.home,
+                    site=site or head_site,
+                    listen="" if proxy and listen == ":0" and not (advertise or no_proxy) else _with_port(listen),
+                    advertise=advertise,
+                    quiet=True,
+                    address=address,
+                    proxy=proxy,
+                    no_proxy=no_proxy,
+                )
+                joining.make_home(seat.home, enroll, HEAD_S)
             PublishRight(stream, token.issuer, job).save(seat.home.keys)
         try:
             code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))
@@ -110,26 +130,11 @@ def train(
     raise click.exceptions.Exit(code)
 
 
-def _join(token: str, home: Home, site: str, listen: str, advertise: tuple[str, ...]) -> None:
-    """Enroll, and try again while the head restarts or is busy with the job's other nodes."""
-    import time
-
-    from ...serve.train import HEAD_S
-
-    until_s = time.monotonic() + HEAD_S
-    while not home.is_initialised():
-        try:
-            setup.enroll(token, home, site=site, listen=listen, advertise=advertise, quiet=True)
-        except UnreachableError:
-            if time.monotonic() > until_s:
-                raise
-            time.sleep(1)
+train.params += [copy.copy(each) for each in setup.join.params if each.name in {"address", "proxy", "no_proxy"}]
 
 
 def _is_usable(home: Home) -> bool:
-    """Return False for a home that is damaged or expired, or that another daemon has, or whose port is taken."""
-    import datetime as dt
-
+    """Return False for a home that is damaged, or that another daemon has, or whose port is taken."""
     from ...config.schema import Config
     from ...pki.identity import Identity
 
@@ -137,8 +142,8 @@ def _is_usable(home: Home) -> bool:
         return not (home.root.exists() and home.obstacles())  # a cleaner may have left a part of it
     try:
         with home.lock():
-            is_valid = Identity.load(home).not_after > dt.datetime.now(dt.UTC) + dt.timedelta(minutes=10)
-            return is_valid and (not (address := Config.load(home).node.listen) or _is_free(address))
+            Identity.load(home)
+            return not (address := Config.load(home).node.listen) or _is_free(address)
     except (InUseError, HomeError):
         return False
 

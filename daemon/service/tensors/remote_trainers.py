@@ -29,7 +29,7 @@ from ...net.copy_query import sync_recipe
 from ...pki import invites
 from ...pki.issuers import invite_key_id
 from ...pki.tls import Streams
-from ...publish.restore_guard import is_catching_up
+from ...publish.restore_guard import wait_for_evidence
 from ...runtime.threads import finish
 from ...sharded.hand_off import stranded_version
 from ...sharded.job_order import JobOrder
@@ -68,7 +68,6 @@ class RemoteTrainers:
         self._running: dict[str, _Publish] = {}
         self._layouts: dict[str, tuple[bytes, bytes]] = {}
         self._links: Counter[bytes] = Counter()
-        self._started_s = time.monotonic()
 
     async def run(self) -> None:
         """Let the nodes that may publish a stream also control its generation, until cancelled."""
@@ -95,7 +94,7 @@ class RemoteTrainers:
             enter = await link.receive(Enter, _ENTER_BYTES)
         stream = enter.stream
         entitled = await self._require_right(stream, [node])
-        await until(lambda: not is_catching_up(self._driver.swarm, self._folder.parent, self._started_s), _ENTER_S)
+        await wait_for_evidence(self._driver.swarm)  # the jobs' order follows from the signed patches too
         number = await self._number(enter, [node], publishes=False) if enter.job else 0
         self._advertise(entitled)
         root, layout = self._layouts.get(stream, (b"", b""))

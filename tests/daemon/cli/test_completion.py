@@ -64,7 +64,7 @@ def at_home(head, monkeypatch):
 def test_commands_and_options_are_offered():
     assert "publish" in offered("pub")
     assert {"--stream", "--label", "--json"} <= offered("publish", "--").keys()
-    assert offered("publisher", "").keys() == {"adopt", "rotate"}
+    assert offered("publisher", "").keys() == {"adopt", "confirm", "rotate"}
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,7 @@ LINES = {
     "issuer": "",
     "publisher adopt": "mine",
     "publisher rotate": "",
+    "publisher confirm": "",
     "publish": "{directory} --stream qwen",
     "watch": "{directory} --stream qwen",
     "pull": "--stream qwen --out {directory}/out",

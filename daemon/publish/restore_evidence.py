@@ -1,0 +1,149 @@
+"""Decide when a head that was restored from a backup knows the last version that was signed before.
+
+Every member holds the headers of all streams, so the evidence covers them all. A fenced mirror is proof. Without one,
+the head relies on a *survivor*, which is a daemon that has run ever since it was connected to the lost head. Failing
+that, it relies on an unfenced mirror, or on having heard from every known node. Either way, it first gives the absent
+nodes the time to dial in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import structlog
+
+from ...protocol.gossip.membership import said_at_s, verify_membership
+from ...protocol.ids import short
+from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord
+from ...storage.errors import StorageError
+from ..config.home import RESTORED, write_private
+from ..errors import HomeError
+from ..net.driver import SwarmDriver
+from ..pki.ca import NODE_VALIDITY
+from ..runtime.threads import finish
+from . import restore_guard
+
+_log: Final = structlog.get_logger(__name__)
+
+_CONFIRMED: Final = b"confirmed\n"
+_POLL_S: Final = 0.2
+_SKEW_S: Final = 60
+_NAMED: Final = 3
+
+
+class RestoreEvidence:
+    """Answers `Swarm.unconfirmed`. `run` is its task."""
+
+    def __init__(self, driver: SwarmDriver) -> None:
+        self._driver, self._swarm, self._gossip = driver, driver.swarm, driver.swarm.gossip
+        self._marker = driver.identity.keys.with_name(RESTORED)
+        self._started_s, self._started_at = time.monotonic(), time.time()
+        self._backup = restore_guard.Backup.of(driver.catalog) or restore_guard.Backup(0, {})
+        self._heard: dict[bytes, NodeRecord] = {}
+        self._has_member = self._has_survivor = False
+        is_restored = driver.identity.publisher_key is not None and self._marker.exists()
+        self._reason = "it has just started" if is_restored and self._marker.read_bytes() != _CONFIRMED else ""
+        driver.swarm.unconfirmed = self._unconfirmed
+
+    def _unconfirmed(self) -> str:
+        return self._reason if self._reason and self._marker.exists() else ""
+
+    def problems(self) -> list[str]:
+        """Say why this head signs nothing, once that has lasted longer than usual."""
+        is_late = self._unconfirmed() and time.monotonic() >= self._started_s + restore_guard.WAIT_S
+        return [str(restore_guard.refusal(self._reason))] if is_late else []
+
+    async def run(self) -> None:
+        """Return once the evidence is complete and durable, or the marker has been deleted."""
+        if not self._reason:
+            return
+        while self._unconfirmed():
+            await asyncio.sleep(_POLL_S)
+            self._reason = self._missing() or await self._confirm()
+            self._swarm.dialer.needs_seeds = not self._has_survivor  # new nodes must not stand in for the backup's
+        _log.info("this restored head signs from now on", forced=bool(self._reason))
+        self._reason, self._swarm.dialer.needs_seeds = "", False
+        self._driver.announce_evidence()
+
+    async def _confirm(self) -> str:
+        try:
+            await self._driver.persist()
+            if self._marker.exists():
+                await finish(asyncio.to_thread(write_private, self._marker, _CONFIRMED))
+        except (StorageError, HomeError) as error:
+            return f"it cannot store what it has learned ({error})"
+        return ""
+
+    def _missing(self) -> str:
+        """Return what is missing, or ""."""
+        swarm, gossip, waited_s = self._swarm, self._gossip, time.monotonic() - self._started_s
+        is_early, followed = waited_s < restore_guard.WAIT_S, swarm.downloader.planner.following
+        self._listen()
+        absent = self._absent()
+        has_peers = self._has_survivor or (self._has_member and not absent)
+        if (unread := swarm.downloader.mirror_fallback.unread()) and (is_early or not has_peers):
+            return f"its mirror may hold later versions ({unread})"
+        if any(map(swarm.is_receiving_history, followed)) or (is_early and any(map(gossip.lacks_records, followed))):
+            return "it is still receiving records"
+        if self._driver.fence.knows_all:  # the numbers are safe, but a step from the hosts' version is the smallest
+            is_behind = not all(self._knows(*each) for each in self._driver.signed_before.items())
+            may_learn = is_behind and not self._has_survivor and waited_s < restore_guard.WAIT_S / 2
+            return "a host may have a version that the mirror lacks" if may_learn else ""
+        for beacon, _ in gossip.beacons.values():
+            if not self._has_header(beacon):
+                return f"version {beacon.version} of {beacon.stream} exists, but no peer has sent its record"
+        if has_peers or self._has_mirror():
+            is_complete = self._has_survivor and all(each.stopped for each in absent.values())
+            return "other nodes may still connect" if is_early and not is_complete else ""
+        if not self._has_member:
+            return "it has reached no node from before the restore"
+        names = ", ".join(f"{short(node)} at {each.site}" for node, each in sorted(absent.items())[:_NAMED])
+        return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more ({names})"
+
+    def _listen(self) -> None:
+        """Note the peers that have passed on what they know."""
+        for peer in self._swarm.connected():
+            record = peer.record
+            if record is None or record is self._heard.get(peer.node):
+                continue
+            if time.monotonic() - peer.since_s >= restore_guard.SYNC_S and all(map(self._has_header, record.all_heads)):
+                self._heard[peer.node] = record
+                is_member = self._was_member(peer.node, record)
+                self._has_member |= is_member
+                if record.revision >= COUNTING_REVISION and self._driver.identity.issuing:
+                    self._has_survivor |= self._swarm.node in record.survived
+                else:  # earlier releases do not say whom they have met
+                    self._has_survivor |= is_member and record.started_ms < 1000 * self._started_at
+
+    def _was_member(self, node: bytes, record: NodeRecord) -> bool:
+        """Whether a node has or made a version, which it cannot owe to this home, or is older than the backup."""
+        if record.all_heads or node in self._gossip.publishers():
+            return True
+        member = verify_membership(record.membership, self._gossip.members.ca_key)
+        # An issuing key that is about to end shortens its memberships, which then look older.
+        return member.issuer is None and member.not_after - NODE_VALIDITY.total_seconds() < self._backup.made_at
+
+    def _absent(self) -> dict[bytes, NodeRecord]:
+        """Return the nodes that may know more than the backup, and have not been heard, directly or through others."""
+        return {
+            node: each
+            for node, each in self._gossip.nodes.items()
+            if not (node == self._swarm.node or node in self._heard or each.unlisted)
+            and (self._backup.made_at if each.stopped else 0) <= said_at_s(each)
+            and (said_at_s(each) < self._started_at + _SKEW_S or node in self._gossip.connected)
+        }
+
+    def _has_mirror(self) -> bool:
+        """Whether this head has a mirror that was in use. An empty one is evidence only if no stream is known."""
+        has_versions = any(self._swarm.downloader.planner.mirrored.values()) or self._driver.signed_before
+        return bool(self._driver.locator and (has_versions or not self._gossip.streams))
+
+    def _has_header(self, version: Head | Beacon) -> bool:
+        return self._knows(version.stream, (version.epoch, version.version))
+
+    def _knows(self, stream: str, order: tuple[int, int]) -> bool:
+        latest = self._gossip.head_header(stream)
+        is_deleted = order[0] <= self._gossip.deleted.get(stream, -1)
+        return is_deleted or (latest is not None and order <= (latest.epoch, latest.version))
