@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import time
 from collections.abc import Callable, Coroutine
@@ -29,6 +28,7 @@ from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.sigbus import outlive_cut_files
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
+from ...storage.limits import usable_threads
 from ...storage.pins import PinStore
 from ...storage.ram_folder import free_orphans
 from ...storage.recovery import open_catalog
@@ -164,7 +164,7 @@ class Node:
         self._catalog = catalog
         self._restored = identity.keys.with_name(RESTORED)
         self._is_head = identity.publisher_key is not None
-        self._threads = config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=self._is_head)
+        self._threads = config.limits.threads_of(usable_threads(), is_head=self._is_head)
         self._slot_dir = slot_dir
         space = self._space = Space()
         self._chunks = chunks
@@ -246,9 +246,10 @@ class Node:
         self.service.draining_gateways = hosts.routing.draining_gateways
         self._routing, self._gateway_problems, self._run_fleet = hosts.routing, hosts.problems, hosts.run
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
-        encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
+        encoding = replace(context, threads=config.limits.threads_of(usable_threads(), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self._trainer.may_use_ram, self._trainer.upkeep = may_use_ram, self._chores
+        self.service.baseline_place = self._baseline_place
         retention.unsigned = self._trainer.pending_chunks
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
         remote_head = None
@@ -429,6 +430,7 @@ class Node:
             task.cancel()
         await asyncio.wait(tasks)
         await self._chores.let_go()
+        await self._context.ram.let_go(replica.slots.folder)
         replica.versions.changes().set()  # whoever waits for a version learns that none will come
         self.driver.unfollow(stream)
         self.service.stream_removed(stream)
@@ -436,6 +438,12 @@ class Node:
     def is_busy(self, stream: str) -> bool:
         """Return whether a publish or a rebuild of an older version uses the stream."""
         return self.publisher.is_publishing(stream) or self._history.is_reading(stream)
+
+    def _baseline_place(self, stream: str) -> str | None:
+        folder, slots = self._trainer.share_folder(stream), self.replicas[stream].slots
+        if folder is None and self.publisher.owns(stream) and (slots.slots() or slots.is_updating_in_place):
+            folder = slots.folder
+        return None if folder is None else "ram" if folder.is_in_ram or self._slot_dir.in_memory else "disk"
 
     async def _make_way(self, stream: str) -> bool:
         """End background work on the slots of a stream, for a publish."""
