@@ -34,6 +34,11 @@ class PublishRight(msgspec.Struct, frozen=True):
         except (OSError, msgspec.DecodeError) as error:
             raise HomeError(f"{keys / _NAME}: cannot read it: {error}; make a new home and join again") from None
 
+    @staticmethod
+    def delete(keys: Path) -> None:
+        """Remove the note, if there is one."""
+        (keys / _NAME).unlink(missing_ok=True)
+
     def save(self, keys: Path) -> None:
         """Write the note. Raises HomeError."""
         write_private(keys / _NAME, msgspec.json.encode(self), inherit_owner=True)

@@ -31,7 +31,7 @@ def controllers(gossip: Gossip) -> dict[bytes, Controller]:
     granters: dict[bytes, list[str]] = {}
     published: dict[bytes, list[str]] = {}
     for issuer in sorted(issuers):
-        for node, stream in nodes[issuer].trainers:
+        for node, stream in gossip.trainers_of(issuer):
             published.setdefault(node, []).append(stream)
         for node in nodes[issuer].controllers:
             granters.setdefault(node, []).append(issuer.hex())

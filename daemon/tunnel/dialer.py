@@ -63,6 +63,8 @@ class TunnelDialer:
         self._trusted: dict[bytes, set[frozenset[str]]] = {}
         """By router, the streams of each gateway to whose own port its tunnel has led."""
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
+        self._dialed: dict[bytes, tuple[bytes, tuple[str, ...]]] = {}
+        """Each router's incarnation and addresses when its task began."""
         self.tunnels: dict[bytes, Tunnel] = {}
         self.failures: dict[bytes, str] = {}
         """Why the last dial of a router failed."""
@@ -80,12 +82,17 @@ class TunnelDialer:
                 tunnel.set_draining(self.is_draining)
             if tunnel and not all(self._has_right(node, each) for each in self._trusted.get(node, ())):
                 tunnel.close("its right to control generation ended")  # open connections would keep it
-            if not self._gossip.is_member(node) or (node not in wanted and (tunnel is None or tunnel.is_idle)):
+            is_unused = node not in wanted and (tunnel is None or tunnel.is_idle)
+            # A router that has restarted or moved is dialed at once, whatever the back-off has reached.
+            is_back = node in wanted and self._dialed[node] != (nodes[node].incarnation, nodes[node].addresses)
+            if not self._gossip.is_member(node) or is_unused or (is_back and tunnel is None):
                 self._tasks.pop(node).cancel()
+                del self._dialed[node]
                 self.failures.pop(node, None)
         new = sorted(wanted - self._tasks.keys(), key=lambda node: (node not in self._entitled, node))
         for node in new[: MAX_ROUTERS - len(self._tasks)]:
             self._tasks[node] = tasks.create_task(self._keep(node))
+            self._dialed[node] = nodes[node].incarnation, nodes[node].addresses
         return bool(streams or self._tasks)
 
     def draining_gateways(self) -> int:

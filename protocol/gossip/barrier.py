@@ -62,7 +62,11 @@ def counts(host: HostState, until: Until) -> bool:
 def tally(
     hosts: Iterable[HostState], target: Order, quorum: Quorum, until: Until, routers: Sequence[RouterState] = ()
 ) -> Tally:
-    """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways."""
+    """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways.
+
+    A router that reaches nothing is starting or cut off. It counts only if the others reach nothing either.
+    """
+    routers = [each for each in routers if each.reached] or routers
     reached: list[HostState] = []
     stragglers: list[HostState] = []
     for host in hosts:

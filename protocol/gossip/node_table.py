@@ -6,7 +6,7 @@ from typing import Final
 
 from ..errors import SignatureError
 from ..ids import digest, short
-from ..wire.manifest import NodeRecord, Revocation
+from ..wire.manifest import MAX_CONTROLLERS, NodeRecord, Revocation
 from ..wire.messages import ObjectKind
 from ..wire.signatures import object_digest, peek, verify
 from .digest_set import DigestSet
@@ -15,6 +15,8 @@ from .membership import Member, Members, verify_membership
 MAX_NODES: Final = 20_000
 MAX_RECORDS: Final = 64
 """The most records accepted from one node per second."""
+RELIST_S: Final = 30
+"""How long a head that has started may take to list its trainers again."""
 
 
 class NodeTable(DigestSet):
@@ -26,6 +28,7 @@ class NodeTable(DigestSet):
         self._node_digests: dict[bytes, bytes] = {}
         self._memberships: dict[bytes, Member] = {}
         self._spoke: dict[bytes, int] = {}  # node -> its records accepted in this second
+        self._inherited: dict[bytes, tuple[int, list[tuple[bytes, str]]]] = {}  # node -> Unix time, and trainers
         self.members = Members(ca_key)
         self.nodes: dict[bytes, NodeRecord] = {}
         self.connected: frozenset[bytes] = frozenset()
@@ -57,6 +60,21 @@ class NodeTable(DigestSet):
         """Return the nodes that have not announced a shutdown."""
         return {node: record for node, record in self.nodes.items() if not record.stopped}
 
+    def trainers_of(self, node: bytes) -> list[tuple[bytes, str]]:
+        """Return a known node's `trainers`, and those from before its restart until it has had time to list them."""
+        return [*self.nodes[node].trainers, *self._inherited.get(node, (0, ()))[1]]
+
+    def _inherit(self, node: bytes, record: NodeRecord) -> None:
+        """A head's first records list no trainers, and a router that loses its right loses its tunnels."""
+        since_s, trainers = self._inherited.get(node, (0, []))
+        if record.incarnation != self.nodes[node].incarnation:
+            since_s, trainers = self.members.unix_s, self.trainers_of(node)[:MAX_CONTROLLERS]
+        trainers = [each for each in trainers if each not in record.trainers]
+        if trainers and self.members.unix_s <= since_s + RELIST_S:
+            self._inherited[node] = since_s, trainers
+        else:
+            self._inherited.pop(node, None)
+
     def _learn_node(self, data: bytes) -> NodeRecord | None:
         name = object_digest(data, NodeRecord)
         if name in self._set:
@@ -80,6 +98,7 @@ class NodeTable(DigestSet):
             return None
         if current is not None:
             self._remove(self._node_digests[node])
+            self._inherit(node, record)
         self._node_digests[node] = name
         self._memberships[node] = member
         self._spoke[node] = self._spoke.get(node, 0) + 1
@@ -114,8 +133,9 @@ class NodeTable(DigestSet):
         for node in ended:
             self._remove(self._node_digests.pop(node))
             del self.nodes[node], self._memberships[node]
+            self._inherited.pop(node, None)
             self.moves += 1
 
 
-def _placement(record: NodeRecord) -> tuple[str, tuple[str, ...], bool, tuple[str, ...]]:
-    return record.site, record.addresses, record.stopped, record.follow
+def _placement(record: NodeRecord) -> tuple[str, tuple[str, ...], bool, tuple[str, ...], bool]:
+    return record.site, record.addresses, record.stopped, record.follow, record.is_router

@@ -7,6 +7,8 @@ not fit in a chunk assignment connect to some sites that do.
 
 Only a stream's followers pass it on, so they also form such a graph among themselves.
 
+Relays, and nodes with too few peers, also connect to the routers. Hosts behind NAT may otherwise have only the head.
+
 An unlabeled node adopts the smallest label among itself and the unlabeled peers within a few milliseconds.
 """
 
@@ -35,6 +37,8 @@ FAR_LINKS: Final = 2
 FAR_SITES: Final = 8
 """A site that does not fit in the chunk assignment connects to this many sites that do."""
 
+ROUTER_LINKS: Final = 8
+
 
 Sites = Mapping[str, Mapping[bytes, NodeRecord]]
 """Nodes by site."""
@@ -53,8 +57,9 @@ class Topology:
         self._publishers: set[bytes] = set()
         self._streams: dict[str, bool] = {}  # whether a patch of each is known
         self._wanted: set[bytes] = set()
+        self._routers: set[bytes] = set()
 
-    def wanted(self) -> AbstractSet[bytes]:
+    def wanted(self, *, is_lonely: bool = False) -> AbstractSet[bytes]:
         """Return the IDs of the nodes that this one should be connected to."""
         publishers = self._gossip.publishers()
         streams = {stream: bool(self._gossip.routes(stream)) for stream in self._gossip.streams}
@@ -65,7 +70,12 @@ class Topology:
             if len(nodes) <= FULL_MESH or (self._me in nodes and not nodes[self._me].addresses):
                 # Keep dialing stopped nodes: when they return, they may be unable to dial this one.
                 self._wanted |= self._links(nodes)
-        return self._wanted
+            routers = (node for node, each in nodes.items() if each.is_router and each.addresses and node != self._me)
+            self._routers = set(heapq.nlargest(ROUTER_LINKS, routers, key=lambda node: (nodes[node].serial, node)))
+            if self._routers and self._me in (running := self._gossip.running()):
+                relays = hubs_of(by_site(running), nodes[self._me].site, publishers)
+                self._wanted |= self._routers if self._me in relays else set()
+        return self._wanted | self._routers if is_lonely else self._wanted
 
     def _links(self, nodes: Mapping[bytes, NodeRecord]) -> set[bytes]:
         me = self._me

@@ -14,7 +14,7 @@ from typing import Final
 from ..errors import MessageError
 from ..gossip.anti_entropy import AntiEntropy
 from ..gossip.clock_skew import ClockSkew
-from ..gossip.dialer import Dialer
+from ..gossip.dialer import ENOUGH, Dialer
 from ..gossip.presence import Presence
 from ..gossip.report_tree import ReportTree
 from ..gossip.state import Gossip, Learned
@@ -469,7 +469,7 @@ class Swarm:
         """Dial the peers that the topology wants, and close the outgoing connections that it no longer needs."""
         nodes = self.gossip.nodes
         connected = {peer.node for peer in self.connected()}
-        wanted = self._topology.wanted()
+        wanted = self._topology.wanted(is_lonely=len(connected) < ENOUGH)
         for address in self.dialer.due(nodes, self.node, wanted, connected, now_s):
             self._effects.append(Dial(address))
         if len(connected) > FULL_MESH:

@@ -232,6 +232,11 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The issuers to which this incarnation has lost a connection, unless they were `unconfirmed`."""
 
     @property
+    def is_router(self) -> bool:
+        """Whether it routes, or follows no stream. A node of `route --join` shows the latter even while it is down."""
+        return bool(self.routing) or not self.follow
+
+    @property
     def block_heads(self) -> tuple[Head, ...]:
         """The newest version of each stream whose blocks the node can serve."""
         behind = {head.stream: head for head in self.slot_heads}

@@ -1,8 +1,8 @@
 import pytest
 
 from patchswarm.protocol.gossip.barrier import Quorum, tally
-from patchswarm.protocol.gossip.fleet_table import HostState, Source
-from patchswarm.protocol.wire.reports import GatewayReport, Role, StreamReport
+from patchswarm.protocol.gossip.fleet_table import HostState, RouterState, Source
+from patchswarm.protocol.wire.reports import GatewayReport, Role, StreamReport, gateway_id
 
 ALL = Quorum.parse("all")
 
@@ -43,3 +43,11 @@ def test_other_quorums_are_refused(text):
 def test_who_counts(hosts, committed, serving):
     assert tally(hosts, (2, 5), ALL, "committed").met == committed
     assert tally(hosts, (2, 5), ALL, "serving").met == serving
+
+
+@pytest.mark.parametrize(("reached", "met"), [(["a", ""], True), (["a", "b"], False), (["", ""], False)])
+def test_a_router_that_reaches_nothing_holds_up_no_barrier_while_another_works(reached, met):
+    served = host()
+    served.report = StreamReport("s", Role.ROLLOUT, (2, 5), (GatewayReport("a", (2, 5)),))
+    routers = [RouterState(b"", "", None, frozenset(gateway_id(b"", url)[:4] for url in urls)) for urls in reached]
+    assert tally([served], (2, 5), ALL, "serving", routers).met == met

@@ -176,6 +176,17 @@ def test_the_followers_of_a_stream_reach_each_other_without_other_nodes(streams)
     assert reachable(linked, min(linked)) == set(linked)
 
 
+def test_every_site_and_every_lonely_host_dials_a_router_even_while_it_is_stopped():
+    gossip, router = Gossip(bytes(32)), digest(b"router")
+    hosts = fleet([40, 40])
+    gossip.nodes = hosts | {router: replace(hosts[digest(b"0 0")], site="routers", follow=(), stopped=True)}
+    topologies = {node: Topology(gossip, node) for node, record in hosts.items() if record.addresses}
+    linked = [node for node, each in topologies.items() if router in each.wanted()]
+    assert {hosts[node].site for node in linked} == {"site 0", "site 1"}
+    assert len(linked) < len(topologies)
+    assert all(router in each.wanted(is_lonely=True) for each in topologies.values())
+
+
 def test_one_neighbor_carries_a_stream_for_an_earlier_release_that_cannot_be_dialed():
     nodes = {node: replace(record, follow=("new",), revision=3) for node, record in fleet([30, 30]).items()}
     old = min(nodes)
