@@ -474,6 +474,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What works, but could be faster, one line each."""
     draining_gateways: int = 0
     """Gateways that have deregistered, but whose responses are still in this node's tunnels."""
+    fence: str = ""
+    """On a head with a mirror or a predecessor, a line that begins with "on" or "off"."""
 
 
 class Health(msgspec.Struct, frozen=True):

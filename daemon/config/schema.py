@@ -504,7 +504,7 @@ class Mirror(Section, frozen=True):
         bool,
         _doc(
             "On the head, claim each version number in the mirror before signing it, so that a replacement never "
-            "uses it again. Publishes and enrollments are then unavailable while the store is down."
+            "uses it again. Publishes are then unavailable while the store is down."
         ),
     ] = False
 

@@ -27,8 +27,8 @@ from ...protocol.ids import digest
 from ...storage.errors import NoSpaceError
 from ...storage.files import Files, sync_folder, write_file
 from ..config.mirror_url import WEB, environment_problem
+from ..errors.bucket import AccessDeniedError, BucketError, NoConditionsError, NotThereError, TooLongError
 from ..runtime.threads import finish
-from .errors import AccessDeniedError, BucketError, NoConditionsError, NotThereError, TooLongError
 
 __all__ = ["AccessDeniedError", "Bucket", "BucketError", "Got", "NotThereError", "Revision", "TooLongError"]
 

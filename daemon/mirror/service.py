@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...storage.errors import StorageError
 from ..config.schema import Mirror
 from ..errors import BadInputError, DaemonError
+from ..errors.bucket import BucketError
+from ..fence.head_object import Store
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..runtime.threads import cancellable
@@ -62,6 +64,7 @@ class MirrorService:
         self._sessions: dict[str, _Session] = {}  # by URL
         self._unusable: dict[str, str] = {}  # by URL
         self._swarm.downloader.mirror_fallback.unread = self._unread
+        context.driver.fence.open_store = _open_store
         context.driver.signed_before |= signed_before(context.catalog)
 
     def url_of(self, stream: str) -> str:
@@ -136,6 +139,14 @@ class MirrorService:
                 with contextlib.suppress(StorageError):  # `problems` names the stream meanwhile
                     if stream in written_records(self.context.catalog):
                         current_record(self.context, self.key, stream, "")
+
+
+def _open_store(url: str) -> Store:
+    try:
+        from .bucket import Bucket
+    except ImportError:
+        raise BucketError(_NO_OBSTORE, remedy="") from None
+    return Bucket(url)
 
 
 class _Session:

@@ -44,7 +44,7 @@ from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
-from ..mirror.fence import Fence
+from ..fence.claims import Fence
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
@@ -134,6 +134,7 @@ class SwarmDriver:
         )
         self._record_due: asyncio.TimerHandle | None = None
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
+        self._cluster.require_role = self.fence.glance
         self.state_barrier = self._cluster.barrier
         self.count_invite_uses = self._cluster.count_uses
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)

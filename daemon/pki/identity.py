@@ -176,11 +176,12 @@ def init(
     local: Mapping[str, object] | None = None,
     ca_dir: Path | None = None,
     now: dt.datetime | None = None,
+    mirror: str = "",
 ) -> Config:
     """Make a new cluster and the home of its first node, the head. Raises DaemonError, leaving nothing.
 
     `storage` and `local` are config sections. With `ca_dir` the CA's key goes there and not into the home, which gets
-    an issuing key instead.
+    an issuing key instead. `mirror` is the URL of a mirror with a fence.
     """
     now = now or dt.datetime.now(dt.UTC)
     if ca_dir is not None:
@@ -189,7 +190,10 @@ def init(
     if advertise:
         settings["advertise"] = advertise
     with home.making():
-        config = configuration.write(home, {"node": settings, "storage": storage or {}, "local": local or {}})
+        fenced = {"url": mirror, "fence": True} if mirror else {}
+        config = configuration.write(
+            home, {"node": settings, "storage": storage or {}, "local": local or {}, "mirror": fenced}
+        )
         ca_key, ca_certificate = ca.make_authority(now)
         if ca_dir is None:
             issuing = ca.Issuing(ca_key, ca_certificate)

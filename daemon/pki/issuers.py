@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import random
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
@@ -100,6 +100,8 @@ class ClusterView:
         self._counted: set[bytes] = set()
         self._admitting: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self.barrier = StateBarrier()
+        self.require_role: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        """Raises UnreachableError on a head that was replaced."""
 
     @contextlib.asynccontextmanager
     async def admitting(self, invite: bytes) -> AsyncIterator[None]:
@@ -107,6 +109,7 @@ class ClusterView:
 
         Only an invite's last use waits for the mirror. Gossip tells a replacement of the others.
         """
+        await self.require_role()
         name, barrier = invite.hex(), self.barrier
         if barrier.is_unread and (name in (barrier.backup_invites or ()) or not await self._find(name)):
             await barrier.read()

@@ -27,7 +27,7 @@ from ..pki.identity import Identity
 from ..replica.replica import Replica
 from .bases import remember_base
 from .context import PublishContext, signed
-from .restore_guard import Backup, wait_for_metadata, wait_for_peers
+from .restore_guard import Backup, surviving_parent, wait_for_metadata, wait_for_peers
 from .snapshots import Snapshots
 from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
@@ -339,9 +339,9 @@ class Publisher:
         return (checks, sums) if parent is not None and parent.manifest == made else (b"", b"")
 
     def _parent(self, stream: str, replica: Replica) -> Slot | None:
-        """Return the slot with the latest version. Without one, the next version is a snapshot."""
+        """Return the slot with the latest version that is not lost. Without one, the next version is a snapshot."""
         head = self._context.driver.swarm.gossip.head_digest(stream)
-        slot = None if head is None else replica.slots.find(head)
+        slot = None if head is None else replica.slots.find(head) or surviving_parent(self._context.driver, replica)
         record = self._context.driver.swarm.gossip.streams.get(stream)
         here = replica.current()
         deleted = self._context.driver.swarm.gossip.deleted.get(stream, 0)

@@ -15,8 +15,10 @@ from ...protocol.chain.bootstrap_chain import hosted_versions, needed_chain
 from ...protocol.gossip.dialer import LAST_RETRY_S
 from ...protocol.swarm.availability import DOUBT_S
 from ...protocol.swarm.core import Swarm
+from ...protocol.swarm.holdings import Holdings
 from ...storage.catalog.database import Catalog
 from ...storage.files import Files
+from ...storage.slots.manager import Slot
 from ..client.errors import UnavailableError
 from ..config.home import RESTORED
 from ..net.driver import SwarmDriver
@@ -43,6 +45,8 @@ class Backup(msgspec.Struct, frozen=True):
 
     made_at: int
     latest: dict[str, tuple[int, int]]
+    peers: int = 0
+    """How many other nodes the head knew then."""
 
     @classmethod
     def of(cls, catalog: Catalog) -> Backup | None:
@@ -109,7 +113,8 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
         if (replica.slots.prefers_one or has_base) and replica.slots.mark.saved and not replica.slots.slots():
             await _download_parent(driver, replica, for_absent_hosts=True)  # as after a reboot
         elif Backup.of(catalog) is not None:
-            await _download_parent(driver, replica)
+            is_mirrored = bool(driver.term.number and swarm.downloader.planner.mirrored.get(stream))
+            await _download_parent(driver, replica, for_absent_hosts=is_mirrored)  # the hosts may not have dialed yet
     elif await asyncio.to_thread(Files().free_bytes, replica.slots.directory.parent) >= _COPIES * latest.size:
         driver.set_seeding(stream, seeding=False)
         try:
@@ -119,11 +124,22 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
             driver.set_seeding(stream, seeding=True)  # the role ends only if the publish succeeds
 
 
+def surviving_parent(driver: SwarmDriver, replica: Replica) -> Slot | None:
+    """Return a restored head's slot if all later versions were lost with the old head, so that hosts stop there too."""
+    slot = replica.current()
+    if slot is None or Backup.of(driver.catalog) is None:
+        return None
+    recipe = Holdings.of(driver.swarm, replica.stream, driver.swarm.presence.online()).newest()
+    return slot if recipe is not None and recipe.target == slot.manifest else None
+
+
 async def _download_parent(driver: SwarmDriver, replica: Replica, *, for_absent_hosts: bool = False) -> None:
     swarm, stream = driver.swarm, replica.stream
     seen, deadline_s, earlier = (0, 0), time.monotonic() + STALL_S, replica.failures.last
     while (latest := swarm.gossip.head_digest(stream)) and replica.slots.find(latest) is None:
         if not (for_absent_hosts or hosted_versions(swarm.presence, stream)):  # nobody would gain from a step
+            return
+        if surviving_parent(driver, replica) is not None:
             return
         fetched = (driver.view.fetching(stream) or seen)[:2]
         is_building = replica.building_lock.locked() or replica.schedule.rebuilding is not None

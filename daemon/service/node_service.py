@@ -512,6 +512,7 @@ class NodeService:
             slot_dir=str(self._slot_dir),
             slots=self._slots,
             draining_gateways=self.draining_gateways(),
+            fence=driver.fence.summary(),
         )
 
     async def accept(self, kind: str, data: bytes) -> bool:

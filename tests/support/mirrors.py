@@ -6,8 +6,10 @@ import contextlib
 import functools
 import http.client
 import http.server
+import json
 import os
 import shutil
+import signal
 import subprocess
 import threading
 import time
@@ -95,7 +97,41 @@ def s3_server(scratch: Path) -> Iterator[dict[str, str]]:
 
 
 @contextlib.contextmanager
-def _running(command: list[str], port: int, log: Path) -> Iterator[None]:
+def seaweedfs(scratch: Path) -> Iterator[str]:
+    """SeaweedFS on loopback with an empty bucket; its S3 endpoint. Skips where `weed` is not on the PATH."""
+    if (program := shutil.which("weed")) is None:
+        pytest.skip("SeaweedFS is not installed: micromamba install -c conda-forge seaweedfs")
+    scratch.mkdir()
+    key = {"accessKey": S3_ENVIRONMENT["AWS_ACCESS_KEY_ID"], "secretKey": S3_ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
+    users = [{"name": "tests", "credentials": [key]}, {"name": "anonymous"}]  # the second makes the bucket
+    (scratch / "s3.json").write_text(json.dumps({"identities": [each | {"actions": ["Admin"]} for each in users]}))
+    ports = {
+        f"{part}.port{kind}": free_port() for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")
+    }
+    options = ports | {
+        "dir": scratch,
+        "ip": "127.0.0.1",
+        "ip.bind": "127.0.0.1",
+        "master.telemetry": "false",
+        "master.peers": "none",
+        "master.volumeSizeLimitMB": 16,
+        "volume.max": 32,
+        "volume.minFreeSpace": "1MiB",
+        "volume.preStopSeconds": 0,
+        "filer.localSocket": scratch / "filer.sock",
+        "s3.localSocket": scratch / "s3.sock",
+        "s3.port.iceberg": 0,
+        "s3.config": scratch / "s3.json",
+    }
+    command = [program, "-logtostderr", "server", "-s3", *(f"-{name}={value}" for name, value in options.items())]
+    with _running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
+        url = f"http://127.0.0.1:{ports['s3.port']}"
+        urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()
+        yield url
+
+
+@contextlib.contextmanager
+def _running(command: list[str], port: int, log: Path, stop: int = signal.SIGTERM) -> Iterator[None]:
     """A server as long as the context lasts, from when it answers."""
     with log.open("w") as said:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT)
@@ -115,7 +151,7 @@ def _running(command: list[str], port: int, log: Path) -> Iterator[None]:
                 break
         yield
     finally:
-        process.terminate()
+        process.send_signal(stop)
         process.wait(30)
 
 
@@ -131,6 +167,8 @@ class S3Front(http.server.ThreadingHTTPServer):
         self.may_list = True
         self.hides_missing = False  # answer 403 for a missing object, as S3 does without list permission
         self.bulk_delete_status = 0  # the error that a bulk delete gets
+        self.dropped_header = ""  # it takes the signature along, which covers it
+        self.lost_answers = 0  # so many writes take effect, and are answered with 503
 
 
 class _Relay(_Quiet):
@@ -141,10 +179,15 @@ class _Relay(_Quiet):
             return self.send_error(front.bulk_delete_status)
         if not front.may_list and "list-type" in self.path:
             return self.send_error(403)
+        if front.dropped_header in self.headers:
+            del self.headers[front.dropped_header], self.headers["Authorization"]
         with contextlib.closing(http.client.HTTPConnection(front.upstream, timeout=60)) as upstream:
             upstream.request(self.command, self.path, body, dict(self.headers))
             answer = upstream.getresponse()
             data = answer.read()
+        if self.command == "PUT" and front.lost_answers:
+            front.lost_answers -= 1
+            return self.send_error(503)
         if answer.status == 404 and front.hides_missing:
             return self.send_error(403)
         self.send_response_only(answer.status)

@@ -37,7 +37,7 @@ _socket = click.option(
     example="patchswarm init --site us-east/a --listen 10.0.0.1:7340",
     sections={
         "Common options": "--site --listen --advertise --status-page",
-        "Storage": "--slot-dir --model-size --ca-dir",
+        "Storage": "--slot-dir --model-size --ca-dir --mirror",
     },
 )
 @options.home
@@ -63,6 +63,13 @@ _socket = click.option(
     type=click.Path(path_type=Path),
     help="Write the CA's key here instead of the home, to keep it offline.",
 )
+@click.option(
+    "--mirror",
+    default="",
+    metavar="URL",
+    help="Bucket or directory that keeps the streams and fences the head, so that the head can be replaced. "
+    "Publishes are unavailable while it is down.",
+)
 @_socket
 @options.status_page
 @options.slot_dir
@@ -80,6 +87,7 @@ def init(
     model_bytes: int,
     as_json: bool,
     status_page: str | None = None,
+    mirror: str = "",
 ) -> None:
     """Create a cluster and its head node.
 
@@ -92,7 +100,7 @@ def init(
     storage["baseline"] = "slot_dir" if slot_dir or is_on_volume(home.root) else "auto"
     local = _local(socket, status_page)
     config = identity.init(
-        home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir
+        home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir, mirror=mirror
     )
     _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
 

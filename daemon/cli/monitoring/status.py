@@ -39,7 +39,8 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
         watch(client, as_json=as_json)
     streams, peers, node = client.streams(), client.peers(), client.node()
     if as_json:
-        console.print_json({"streams": streams, "peers": peers, "problems": node.problems, "warnings": node.warnings})
+        found = {"streams": streams, "peers": peers, "problems": node.problems, "warnings": node.warnings}
+        console.print_json(found | ({"fence": node.fence} if node.fence else {}))
         return
     _print_problems(node.problems)
     for warning in node.warnings:
@@ -48,6 +49,8 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
         _print_streams(streams)
     else:
         click.echo("no streams yet; the head starts one with 'patchswarm publish DIR --stream NAME'")
+    if node.fence:
+        click.echo(f"fence: {console.printable(node.fence)}")
     click.echo()
     _print_peers(peers)
 

@@ -1,0 +1,45 @@
+"""Define the errors of a mirror's store. Importing them does not need obstore."""
+
+from __future__ import annotations
+
+from . import DaemonError, Exit
+
+
+class BucketError(DaemonError):
+    """A request to the store failed."""
+
+    remedy = "check mirror.url and the store's environment variables (docs/reference/mirror.md)"
+
+
+class NotThereError(BucketError):
+    """There is no object of this name."""
+
+    remedy = "wait until the head has filled the mirror, or check mirror.url"
+    exit = Exit.NOT_FOUND
+
+
+class AccessDeniedError(BucketError):
+    """The store denied access. S3 also answers so for a missing object, if the caller may not list the bucket."""
+
+    exit = Exit.REFUSED
+
+
+class TooLongError(BucketError):
+    """An object is longer than it may be."""
+
+    remedy = "check what else writes to this path"
+    exit = Exit.BAD_INPUT
+
+
+class NoConditionsError(BucketError):
+    """The store rejects conditional writes, or ignores their condition."""
+
+    remedy = "use a store with conditional writes, or remove mirror.fence"
+    exit = Exit.REFUSED
+
+
+class MovedError(BucketError):
+    """The head went on to another mirror after its backup was made."""
+
+    remedy = "set mirror.url to that"
+    exit = Exit.REFUSED

@@ -1,0 +1,1 @@
+"""Fence a replaced head with the conditional writes of the mirror's store."""

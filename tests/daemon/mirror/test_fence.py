@@ -1,0 +1,320 @@
+"""Several homes of one head never sign one version number twice, and the latest of them goes on."""
+
+import asyncio
+import contextlib
+import secrets
+import shutil
+import time
+
+import pytest
+from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
+    STREAM,
+    a_member,
+    has_problem,
+    mirrored_up_to,
+    place,
+    published,
+    quick,
+    session,
+    whole,
+)
+from daemon.nodes import make_head
+from daemon.single import Single, until
+from local_fleet import free_port
+from msgspec.structs import replace
+from support.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
+
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.reload import reload
+from patchswarm.daemon.config.schema import Config, Mirror
+from patchswarm.daemon.errors import NotRisingError, RefusedError, UnreachableError
+from patchswarm.daemon.fence import claims
+from patchswarm.daemon.mirror.bucket import Bucket, BucketError
+from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.term import ReplacedError, Term
+from patchswarm.daemon.publish import restore_guard
+from patchswarm.protocol.gossip.state import Gossip
+from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage.catalog.database import Catalog
+
+# ruff: noqa: F811
+
+
+class Homes:
+    """A head's first home, and more from its backup."""
+
+    def __init__(self, root, url, stack):
+        self.root, self.mirror, self.stack = root, Mirror(url, 0.1, fence=True), stack
+        self.first = make_head(root / "head").home
+        (root / "backup").write_bytes(backup.create(self.first))
+
+    def restored(self, *, takes_over=True):
+        home, node = Home.at(self.root / secrets.token_hex(3)), {"listen": f"127.0.0.1:{free_port()}"}
+        backup.restore(self.root / "backup", home, {"node": node}, takes_over=takes_over)
+        return home
+
+    def config(self, home):
+        return replace(Config.load(home), mirror=self.mirror)
+
+    def daemon(self, home):
+        return Single(home, self.config(home)).running()
+
+    def fence(self, home):
+        """Return the fence of a new process."""
+        time.sleep(0.002)  # terms that begin within a millisecond are in random order
+        own, catalog = Identity.load(home), self.stack.enter_context(contextlib.closing(Catalog(home.catalog)))
+        fence = claims.Fence(self.mirror, own, Term(home.root), Gossip(own.ca_public_key), catalog)
+        fence.open_store = Bucket
+        return fence
+
+
+@pytest.fixture
+def homes(root, place, monkeypatch):
+    monkeypatch.setattr(restore_guard, "WAIT_S", 0.2)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
+    with contextlib.ExitStack() as stack:
+        yield Homes(root, place.write, stack)
+
+
+async def gets(fence, version, stream="s"):
+    try:
+        await fence.claim(stream, 1, version)
+    except UnreachableError:
+        return False
+    return True
+
+
+async def race(homes):
+    """A head, its disk's clone and two replacements all ask for the same numbers."""
+
+    async def count(fence):
+        return [version for version in range(2, 12) if await gets(fence, version)]
+
+    clone = Home.at(shutil.copytree(homes.first.root, homes.root / "clone"))
+    fences = [homes.fence(home) for home in (homes.first, clone, homes.restored(), homes.restored())]
+    for version in range(5):
+        assert sum(await asyncio.gather(*(gets(each, version, "other") for each in fences[:2]))) == 1
+    won = await asyncio.gather(*map(count, fences))
+    assert sorted(version for each in won for version in each) == list(range(2, 12))
+    assert [await gets(each, 20) for each in fences] == [False, False, False, True]
+    assert fences[3].knows_all
+    assert fences[3].signed_before["other"] == (1, 4)
+
+
+async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(homes):
+    await race(homes)
+
+
+@pytest.mark.extended
+async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
+    with seaweedfs(root / "weed") as endpoint, serving(front := S3Front(endpoint)) as url:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+        homes.mirror = Mirror(f"s3://{S3_BUCKET}/fleet", 0.1, fence=True)
+        await race(homes)
+        fence = homes.fence(homes.restored())
+        await fence.confirm()
+        front.lost_answers = 1  # obstore repeats the write, and is told that its condition failed
+        assert await gets(fence, 21)
+        assert not front.lost_answers
+        for steps in 0, 1:
+            async with homes.daemon(homes.restored()) as head:
+                assert await published(head, root, steps) == steps + 1
+                await mirrored_up_to(head, steps + 1)
+        assert not await gets(fence, 22)
+        for front.dropped_header in "if-match", "if-none-match":
+            with pytest.raises(RefusedError, match="ignores the condition"):
+                await homes.fence(homes.restored()).confirm()
+
+
+async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(homes, monkeypatch):
+    async def lose_answer(*arguments):
+        await swap(*arguments)
+        raise BucketError("the request timed out")
+
+    assert await gets(homes.fence(homes.first), 6)
+    home, swap = homes.restored(), Bucket.swap
+    fence = homes.fence(home)
+    await fence.confirm()
+    with monkeypatch.context() as patched:
+        patched.setattr(Bucket, "swap", lose_answer)
+        assert not await gets(fence, 7)
+    restarted = homes.fence(home)
+    assert [await gets(restarted, version) for version in (6, 7, 7)] == [False, True, True]
+    assert not await gets(homes.fence(homes.restored()), 7)
+
+
+async def test_a_head_that_crashed_in_its_takeover_does_not_displace_its_successor(homes):
+    homes.fence(crashed := homes.restored())
+    assert await gets(successor := homes.fence(homes.restored()), 1)
+    assert not await gets(homes.fence(crashed), 2)
+    assert await gets(successor, 2)
+
+
+async def test_a_head_whose_clock_was_ahead_can_be_replaced(homes):
+    Term(homes.first.root).store(term=int(time.time() + 3600) * 10**6)
+    assert await gets(old := homes.fence(homes.first), 1)
+    assert await gets(homes.fence(homes.restored()), 2)
+    assert not await gets(old, 3)
+
+
+@pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])
+async def test_the_loss_of_the_head_object_lets_no_old_head_in_and_proves_nothing(homes, place, spoil):
+    old, new = homes.fence(homes.first), homes.fence(homes.restored())
+    assert await gets(old, 1)
+    assert await gets(new, 2)
+    (path,) = place.folder.glob("heads/" + "?" * 32)
+    spoil(path)
+    assert not await gets(old, 2)
+    assert await gets(new, 3)
+    spoil(path)
+    await (third := homes.fence(homes.restored())).confirm()
+    assert not third.knows_all
+
+
+async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(homes, place):
+    class Slow(Bucket):
+        async def swap(self, *arguments):
+            await homes.fence(homes.restored()).put(Bucket(self.url), "index", b"new")
+            return await super().swap(*arguments)
+
+    with pytest.raises(BucketError, match="replaced"):
+        await homes.fence(homes.first).put(Slow(place.write), "index", b"old")
+    assert (place.folder / "index").read_bytes() == b"new"
+
+
+async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root, monkeypatch):
+    monkeypatch.setattr(claims, "POLL_S", 0.02)
+    (root / "moved").mkdir()
+    moved = replace(homes.mirror, url=f"file://{root}/moved")
+    async with homes.daemon(homes.first) as head:
+        await published(head, root, 0)
+        head.node.reconfigure(replace(head.config, mirror=moved))
+        await until(lambda: head.driver.term.stored.fenced_at == (moved.url,))
+    fence = homes.fence(homes.restored())
+    with pytest.raises(RefusedError, match=f"moved to {moved.url}"):
+        await fence.confirm()
+    fence.reconfigure(moved)
+    assert [await gets(fence, version, STREAM) for version in (1, 2)] == [False, True]
+
+
+async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
+    place.folder.rmdir()
+    async with homes.daemon(homes.first) as head:
+        with pytest.raises(UnreachableError, match="no such directory"):
+            await published(head, root, 0)
+        assert head.driver.swarm.gossip.head(STREAM) is None
+        assert "mirror.fence keeps this head" in head.node._problems()[0]
+        head.node.reconfigure(replace(head.config, mirror=Mirror(place.write)))
+        assert await published(head, root, 0) == 1
+        place.folder.mkdir()
+        head.node.reconfigure(reload(Config.load(head.home), head.config).config)
+        assert await published(head, root, 1) == 2
+        assert head.driver.fence.summary() == f"on, at {place.write}"
+    assert not await gets(homes.fence(homes.restored()), 2, STREAM)
+
+
+async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(homes, root, monkeypatch):
+    async with homes.daemon(homes.first) as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        with monkeypatch.context() as patched:
+            patched.setattr(Bucket, "swap", lambda *_: asyncio.Event().wait())
+            patched.setattr(claims, "TIMEOUT_S", 0.3)
+            with pytest.raises(UnreachableError, match="no answer"):
+                await published(head, root, 1)
+        assert whole(root, 0, await head.committed(STREAM, 1))
+        assert await published(head, root, 2) == 2
+        assert head.driver.swarm.gossip.routes(STREAM)[-1].kind is Route.STEP
+
+
+@pytest.mark.parametrize("lost", ["claimed", "announced"])
+async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_have(homes, root, place, lost):
+    async with homes.daemon(homes.first) as old:
+        await mirrored_up_to(old, await published(old, root, 0))
+        start = old.driver.swarm.gossip.head_digest(STREAM)
+        if lost == "claimed":
+            await old.driver.fence.claim(STREAM, 1, 2)
+        else:
+            session(old).writer._places[STREAM].contents.put = lambda *_: asyncio.Event().wait()
+            await published(old, root, 1)
+        heard = [(kind, data) for kind, _, data in old.driver.swarm.gossip.durable()]
+    home = homes.restored()
+    async with homes.daemon(home) as new, Single(*a_member(root, home, new.config, place)).running() as host:
+        for each in new, host:
+            each.driver.learn(heard)
+        async with asyncio.timeout(20):
+            with pytest.raises(NotRisingError):
+                await new.publish(STREAM, root / "trainer" / "0", version=2)
+            assert await published(new, root, 2) == 3
+        assert [each.source for each in new.driver.swarm.gossip.routes(STREAM) if each.version == 3] == [start]
+        assert whole(root, 2, await host.committed(STREAM, 3))
+        await mirrored_up_to(new, 3)
+
+
+@pytest.mark.parametrize("told_by", ["the mirror", "a peer", "a peer that knows no terms"])
+async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, place, told_by):
+    async def start_old_head():
+        config = homes.config(homes.first)
+        if told_by != "the mirror":
+            config = replace(config, mirror=Mirror(), node=replace(config.node, seeds=(listen,)))
+        async with Single(homes.first, config).running() as returned:
+            await until(returned._task.done)
+
+    async with homes.daemon(homes.first) as old:
+        await mirrored_up_to(old, await published(old, root, 0))
+    home, listen = homes.restored(), f"127.0.0.1:{free_port()}"
+    member, config = a_member(root, home, homes.config(home), place)
+    host = Single(member, replace(config, node=replace(config.node, listen=listen)))
+    if "no terms" in told_by:
+        host.driver.swarm.gossip._is_newer = lambda record, current: record.serial > current.serial
+    async with homes.daemon(home) as new, host.running():
+        await host.committed(STREAM, await published(new, root, 1))
+        for _ in range(2):
+            with pytest.raises(ReplacedError, match="was replaced"):
+                await start_old_head()
+        assert await published(new, root, 2) == 3
+        assert whole(root, 2, await host.committed(STREAM, 3))
+        await until(lambda: host.driver.swarm.gossip.nodes[new.driver.node].term == new.driver.term.number)
+    assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
+
+
+async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):
+    async def sweep():
+        async with homes.daemon(homes.first) as old:
+            await mirrored_up_to(old, await published(old, root, 0))
+            contents, chunks = session(old).writer._places[STREAM].contents, place.chunks
+            await homes.fence(homes.restored()).confirm()
+            with contextlib.suppress(BucketError):
+                await contents.delete(list(contents.sizes))
+            kept.append(place.chunks == chunks)
+            await until(old._task.done)
+
+    kept = []
+    with pytest.raises(ReplacedError):
+        await sweep()
+    assert kept == [True]
+
+
+async def test_an_old_head_enrolls_nobody_after_a_takeover(homes, root):
+    async def enroll():
+        async with homes.daemon(homes.first) as old:
+            token = enrollment.invite(old.home, old.identity, old.config, ttl_s=60, uses=5)
+            await mirrored_up_to(old, await published(old, root, 0))
+            await homes.fence(homes.restored()).confirm()
+            with contextlib.suppress(UnreachableError):
+                await enrollment.join(token, new, site="b", listen="")
+            await until(old._task.done)
+
+    new = Home.at(root / "new")
+    with pytest.raises(ReplacedError) as ended:
+        await enroll()
+    assert ended.value.exit == 8
+    assert not new.keys.exists()
+
+
+async def test_a_plain_restore_without_a_fence_replaces_nobody(homes, place):
+    homes.mirror = Mirror(place.write)
+    for home in homes.restored(takes_over=False), homes.first:
+        await homes.fence(home).check(may_write=True)
+    assert not place.files
