@@ -15,7 +15,9 @@ from typing import Any, Final, Generic, TypedDict, TypeVar
 import aiohttp
 import msgspec
 
+from ..client.keepalive import CONNECT_S, keep_alive
 from ..errors import Exit, InProcessError
+from ..trainer.outage import Outage, outage_limit_s
 
 T = TypeVar("T")
 
@@ -97,32 +99,58 @@ class Answer(Generic[T]):
         return Turn(tokens=tokens, weight_version=self.start, weight_version_end=self.end, gateway=self.gateway)
 
 
-@dataclass(frozen=True)
+@dataclass
 class Endpoint:
-    """The address of a router or gateway. It can be pickled. `timeout_s` limits each request with its retries."""
+    """The addresses of equivalent routers, or of a gateway. It can be pickled.
 
-    url: str
+    `timeout_s` limits each request with its retries. Once a router has answered, the time in which none can be reached
+    counts towards `outage` instead.
+    """
+
+    urls: tuple[str, ...]
     token: str = field(repr=False)
     ca_file: str | os.PathLike[str] | None
     timeout_s: float
+    outage: Outage
+    answered: str = ""
+    """The router that answered last. Requests stay with it, because it knows their sessions."""
+    failure: str = ""
+    """The failure that was logged last."""
 
     @classmethod
     def of(cls, address: str, token: str | None, ca_file: str | os.PathLike[str] | None, timeout_s: float) -> Endpoint:
-        """Accept an address without a scheme or with /v1. The default token is $PATCHSWARM_GATEWAY_TOKEN."""
-        url = address if "://" in address else f"http://{address}"
+        """Accept comma-separated addresses, also without a scheme or with /v1.
+
+        The default token is $PATCHSWARM_GATEWAY_TOKEN.
+        """
+        given = (each if "://" in each else f"http://{each}" for each in address.replace(",", " ").split() or [""])
+        urls = tuple(dict.fromkeys(each.rstrip("/").removesuffix("/v1") for each in given))
         token = os.environ.get("PATCHSWARM_GATEWAY_TOKEN", "") if token is None else token
-        return cls(url.rstrip("/").removesuffix("/v1"), token.strip(), ca_file, timeout_s)
+        outage = Outage(f"the router at {' or '.join(urls)}", outage_limit_s())
+        return cls(urls, token.strip(), ca_file, timeout_s, outage)
+
+    @property
+    def url(self) -> str:
+        """The router to try first."""
+        return self.answered or self.urls[0]
 
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
         """Open a connection pool on the running event loop."""
         tls = ssl.create_default_context(cafile=self.ca_file) if self.ca_file else True
         async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=tls),
+            connector=_Connector(limit=0, ssl=tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
-            timeout=aiohttp.ClientTimeout(total=None),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         ) as session:
             yield Connection(self, session)
+
+
+class _Connector(aiohttp.TCPConnector):
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        keep_alive(connection.transport)
+        return connection
 
 
 class _TryAgainError(Exception):
@@ -135,11 +163,10 @@ class Connection:
     def __init__(self, endpoint: Endpoint, session: aiohttp.ClientSession) -> None:
         self.session = session
         self._endpoint = endpoint
-        self._failure = ""
 
     async def wait_ready(self) -> None:
         """Wait until a gateway answers."""
-        await self._retrying("/health", lambda: self._send("GET", "/health"))
+        await self.retrying("/health", lambda url: self._send("GET", f"{url}/health"))
 
     async def generate(
         self, path: str, body: Callable[[], Any], kind: type[T], session_id: str = "", *, partial: bool = False
@@ -155,8 +182,8 @@ class Connection:
             remedy = f"use a patchswarm gateway in front of {'SGLang' if is_sglang else 'vLLM'}"
             return RolloutError(f"{self._endpoint.url}{path}: {problem}", remedy=remedy)
 
-        async def attempt() -> Answer[T]:
-            data, gateway = await self._send("POST", path, json=body(), headers=headers)
+        async def attempt(url: str) -> Answer[T]:
+            data, gateway = await self._send("POST", url + path, json=body(), headers=headers)
             try:
                 decode = msgspec.json.decode
                 labels = decode(data, type=_SglangLabels).meta_info if is_sglang else decode(data, type=_Labels)
@@ -169,36 +196,59 @@ class Connection:
             except msgspec.DecodeError as error:
                 raise foreign(error) from None
 
-        return await self._retrying(path, attempt)
+        return await self.retrying(path, attempt)
 
-    async def _retrying(self, path: str, attempt: Callable[[], Awaitable[T]]) -> T:
-        url, timeout_s, failure = self._endpoint.url + path, self._endpoint.timeout_s, "no response"
-        try:
-            async with asyncio.timeout(timeout_s):
-                while True:
-                    try:
-                        return await attempt()
-                    except _TryAgainError as error:
-                        failure = str(error)
-                    if failure != self._failure:
-                        self._failure = failure
-                        logging.getLogger("patchswarm").warning("%s: retrying: %s", url, failure)
-                    await asyncio.sleep(_RETRY_S)
-        except TimeoutError:
-            raise RolloutError(
-                f"{url}: no rollout within {timeout_s:g} s: {failure}", remedy="see 'patchswarm fleet'"
-            ) from None
+    async def retrying(self, path: str, attempt: Callable[[str], Awaitable[T]]) -> T:
+        """Call `attempt` with one router's URL after another, until it succeeds. Only one attempt runs at a time."""
+        endpoint, clock, failure = self._endpoint, asyncio.get_running_loop().time, "no response"
+        url, left_s, lost_s, unreachable = endpoint.url, endpoint.timeout_s, 0.0, set[str]()
+        while left_s > 0:
+            began_s = clock()
+            try:
+                async with asyncio.timeout(left_s) as limit:
+                    result = await attempt(url)
+            except (_TryAgainError, aiohttp.ClientResponseError) as error:
+                if isinstance(error, aiohttp.ClientResponseError) and error.status not in _RETRIED:
+                    raise RolloutError(f"{url}{path}: {error}", remedy="check the endpoint's URL and token") from None
+                failure, endpoint.answered = str(error), endpoint.answered or url
+                unreachable.discard(url)
+                endpoint.outage.end()
+            except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
+                raise RolloutError(f"{url}{path}: {error}", remedy="check the endpoint's URL and ca_file") from None
+            except (aiohttp.ClientError, TimeoutError) as error:
+                if limit.expired() and (url not in unreachable or left_s > CONNECT_S):
+                    break
+                failure = str(error) or type(error).__name__
+                unreachable.add(url)
+            else:
+                endpoint.answered = url
+                endpoint.outage.end()
+                return result
+            is_outage = url in unreachable and bool(endpoint.answered) and endpoint.outage.limit_s > 0
+            if is_outage and len(unreachable) == len(endpoint.urls):
+                if not endpoint.outage.allows_retry(failure):
+                    problem = f"{url}{path}: no router answered within {endpoint.outage.limit_s:g} s: {failure}"
+                    raise RolloutError(problem, remedy="start 'patchswarm route'")
+            elif failure != endpoint.failure and (url == endpoint.url or url not in unreachable):
+                endpoint.failure = failure
+                logging.getLogger("patchswarm").warning("%s%s: retrying: %s", url, path, failure)
+            following = endpoint.urls[(endpoint.urls.index(url) + 1) % len(endpoint.urls)]
+            if url in unreachable and url == endpoint.answered:  # new requests need not find that out again
+                endpoint.answered = following
+            await asyncio.sleep(_RETRY_S)
+            # A request whose own connection always breaks must end too, although others get through.
+            if is_outage and lost_s < endpoint.timeout_s + endpoint.outage.limit_s:
+                lost_s += clock() - began_s
+            else:
+                left_s -= clock() - began_s
+            url = following
+        problem = f"{endpoint.url}{path}: no rollout within {endpoint.timeout_s:g} s: {failure}"
+        raise RolloutError(problem, remedy="see 'patchswarm fleet'")
 
-    async def _send(self, method: str, path: str, **options: Any) -> tuple[bytes, str]:
+    async def _send(self, method: str, url: str, **options: Any) -> tuple[bytes, str]:
         """Return the body of a successful response, and the gateway that gave it."""
-        url = self._endpoint.url + path
-        try:
-            async with self.session.request(method, url, **options) as response:
-                data = await response.read()
-        except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
-            raise RolloutError(f"{url}: {error}", remedy="check the endpoint's URL and ca_file") from None
-        except aiohttp.ClientError as error:
-            raise _TryAgainError(str(error) or type(error).__name__) from None
+        async with self.session.request(method, url, **options) as response:
+            data = await response.read()
         if response.status != 200:
             failure = f"HTTP {response.status}: {data[:500].decode(errors='replace')}"
             if response.headers.get("X-Should-Retry") == "false":  # for example, the request kills engines

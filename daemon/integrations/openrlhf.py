@@ -15,11 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.client import Client
 from ..client.errors import VersionNotReadyError
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, patience_of
 from .completion import Completer
 from .endpoint import Endpoint
 from .engines import VllmResponse
@@ -49,7 +48,7 @@ def train_on_fleet(
     """Run `openrlhf.cli.train_ppo_ray` with this process's command line, and generate on vLLM hosts outside Ray.
 
     Args:
-        endpoint: The URL of `patchswarm route`, or of one gateway.
+        endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         dtype: As for `Publisher.publish`.
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
@@ -130,7 +129,7 @@ class PublishingSave:
         quantize_like: _Name | None = None,
     ) -> None:
         self.strategy = strategy
-        self.publisher = publisher
+        self.publisher = publisher_for(publisher)
         self.save = strategy.save_model
         self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
 
@@ -148,7 +147,7 @@ class PublishingSetup:
 
     def __init__(self, strategy: Any, publisher: Publisher, dtype: Any, quantize_like: _Name | None = None) -> None:
         self._setup = strategy.setup_distributed
-        self._publisher = publisher
+        self._publisher = publisher_for(publisher, awaits_copy=True)
         self._format: dict[str, Any] = {"dtype": dtype, "quantize_like": quantize_like}
         self._updates = 0
 
@@ -221,11 +220,15 @@ def _trainer_class() -> Any:
 
 def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> None:
     """Load a version from this host's daemon into a vLLM worker. This runs through `collective_rpc`."""
-    client = Client()
-    if client.wait(stream, version, timeout_s) is None:
+    patience = patience_of(publisher_for(stream))
+    if patience.wait(stream, version, timeout_s) is None:
         raise VersionNotReadyError(f"version {version} of {stream!r} did not reach this host within {timeout_s:g} s")
-    with client.tensors(stream, version) as tensors:
-        worker.model_runner.model.load_weights((name, tensors.torch(name)) for name in tensors)
+
+    def load() -> None:
+        with patience.client.tensors(stream, version) as tensors:
+            worker.model_runner.model.load_weights((name, tensors.torch(name)) for name in tensors)
+
+    patience.read(load)
 
 
 def _redirect_update(engine: Any, *arguments: Any) -> None:

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from ..client.client import Client
-from ..config.units import parse_duration_s
 from ..errors import BadInputError
 from ..trainer.collective import distributed
-from ..trainer.publisher import Publisher
+from ..trainer.outage import seconds_in
+from ..trainer.publisher import Publisher, patience_of
 from ..trainer.staging import root_of
 
 STREAM: Final = "PATCHSWARM_STREAM"
@@ -38,7 +37,7 @@ class Settings:
 
     def publisher(self) -> Publisher:
         """A publisher of the stream."""
-        return Publisher(self.stream, client=self.client(), staging=self.staging)
+        return publisher_for(Publisher(self.stream, client=self.client(), staging=self.staging))
 
     def root(self) -> Path:
         """The staging folder."""
@@ -65,11 +64,16 @@ def settings_of(args: Any = None) -> Settings:
     )
 
 
-def publisher_for(stream: str | Publisher | None) -> Publisher:
-    """Return the given publisher, or one for a stream's name, or one configured by the environment."""
-    if isinstance(stream, Publisher):
-        return stream
-    return Publisher(stream) if stream else settings_of().publisher()
+def publisher_for(stream: str | Publisher | None, *, awaits_copy: bool = False) -> Publisher:
+    """Return the given publisher, one for a stream's name, or the environment's, and let it wait out outages.
+
+    A hook whose next rollouts need the very version that it publishes sets `awaits_copy`; see `Attempts.is_lost`.
+    """
+    publisher = stream if isinstance(stream, Publisher) else Publisher(stream) if stream else settings_of().publisher()
+    patience = patience_of(publisher)
+    patience.use_hook_default()
+    patience.awaits_copy |= awaits_copy
+    return publisher
 
 
 def global_rank() -> int:
@@ -81,10 +85,4 @@ def global_rank() -> int:
 
 def wait_s() -> float:
     """Return how long a hook waits for weights: $PATCHSWARM_WAIT_S, or ten minutes. Raises BadInputError."""
-    text = os.environ.get(WAIT_S) or str(_DEFAULT_WAIT_S)
-    with contextlib.suppress(ValueError):
-        return float(text)
-    try:
-        return parse_duration_s(text)
-    except ValueError as error:
-        raise BadInputError(f"{WAIT_S}: {error}", remedy="correct the variable") from None
+    return seconds_in(WAIT_S, _DEFAULT_WAIT_S)

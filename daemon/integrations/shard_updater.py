@@ -21,8 +21,9 @@ from typing import Any, Final
 
 from ..errors import BadInputError
 from ..trainer.publisher import Publisher
+from .framework_http import protect_engines
 from .patching import replaced
-from .settings import settings_of
+from .settings import publisher_for, settings_of
 
 _CLASS: Final = "UpdateWeightFromDiskDelta"
 _PROTOCOL_MODULE: Final = "miles.backends.training_utils.weight_update.protocols.delta"
@@ -162,9 +163,11 @@ class _Shards:
         from ..trainer.export.local_conversion import LocalConversion
 
         settings, base = settings_of(args), Path(args.hf_checkpoint)
-        self.publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=base)
+        publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=base)
+        self.publisher = publisher_for(publisher, awaits_copy=True)
         is_tied = json.loads((base / "config.json").read_bytes()).get("tie_word_embeddings", False)
         self._is_tied = is_tied and not getattr(args, "untie_embeddings_and_output_weights", False)
+        self._args = args
         self._parameters = parameters
 
         def convert(parameters: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -178,6 +181,7 @@ class _Shards:
         shards = self._conversion.shards(dict(self._parameters()))
         if self._is_tied:  # the last pipeline stage has a copy of the embeddings
             shards.pop(_HEAD, None)
+        protect_engines(self._args, getattr(updater, "rollout_engines", None) or ())
         publish(self.publisher, shards, number)
         assert self.publisher.last is not None
         updater.update_weight_metrics = {

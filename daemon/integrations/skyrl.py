@@ -27,7 +27,7 @@ from ..trainer.publisher import Publisher
 from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
-from .settings import settings_of
+from .settings import publisher_for, settings_of
 from .verl_backend.actor import metrics_of
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ def use_fleet(
 
     Args:
         experiment: A `BasePPOExp` that has not run yet. A subclass keeps its own trainer and generator.
-        endpoint: The URL of `patchswarm route`, or of one gateway.
+        endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
@@ -138,8 +138,9 @@ class PublishingWorker:
         is_megatron = worker.cfg.strategy == "megatron"
         if self._patchswarm is None:
             base = local_copy(worker.cfg.policy.model.path)
+            given = Publisher(stream, side_files=base) if isinstance(stream, str) else stream
             self._patchswarm = (
-                Publisher(stream, side_files=base) if isinstance(stream, str) else stream,
+                publisher_for(given, awaits_copy=True),
                 MegatronModel(worker.actor_module, worker.bridge)
                 if is_megatron
                 else _described_truly(worker.model.model),

@@ -11,19 +11,25 @@ import logging
 import shlex
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.errors import LocalError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
+from ..client.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
+from ..client.schemas import StreamState
+from ..trainer.collective import on_rank_zero
 from ..trainer.file_filter import files_below, is_delta
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, patience_of
+from ..trainer.retry import Attempts
 from ..trainer.slime.exporter import why_not_current
 from ..trainer.slime.format import folder_name, number_of
 from ..trainer.slime.reader import applied
-from .settings import Settings, global_rank, settings_of, wait_s
+from .framework_http import protect_engines
+from .settings import Settings, global_rank, publisher_for, settings_of, wait_s
 from .shard_updater import Framework, install
 
 _POLL_S: Final = 0.05
+_RECOVERING: Final = (StreamState.FETCHING, StreamState.REBUILDING, StreamState.VERIFYING, StreamState.BEHIND)
 _TRACKER: Final = "latest_checkpointed_iteration.txt"
 _LOG: Final = logging.getLogger("patchswarm")
 _DETERMINISTIC: Final = "enable_deterministic_inference"
@@ -56,12 +62,16 @@ def publish_from_shards(args: Any) -> None:
     if global_rank() == 0:
         _warn_of_host_settings(args)
 
-    def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
-        is_first, previous = publisher.last is None and global_rank() == 0, None
+    def latest_number() -> int | None:
         with contextlib.suppress(LocalError):  # the publish reports it, on every rank
-            previous = _latest_number(settings) if is_first else None
+            return _latest_number(settings)
+        return None
+
+    def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
+        is_first = publisher.last is None
+        previous = on_rank_zero(latest_number) if is_first else None
         version = publisher.publish_model(shards, label=folder_name(number))
-        if is_first and version > 1 and (previous is None or number <= previous):
+        if is_first and global_rank() == 0 and version > 1 and (previous is None or number <= previous):
             _announce_restart(settings, version)
 
     install(framework, args, publish)
@@ -74,21 +84,21 @@ def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any])
     weight_v000000, the base of the first delta. Raises the errors of `Publisher.publish`, and BarrierTimeoutError if an
     online host does not get a restarted run's first version within $PATCHSWARM_WAIT_S.
     """
-    del rollout_engines  # slime notifies them
     if global_rank() != 0:
         return None
     settings = settings_of(args)
-    folder = Path(version_dir)
+    protect_engines(args, rollout_engines)
+    publisher, folder = publisher_for(settings.publisher(), awaits_copy=True), Path(version_dir)
     previous = _latest_number(settings)
     if number_of(folder.name) is None and not files_below(folder):
         base = str(args.hf_checkpoint)
         _warn_of_host_settings(args)
         _warn_of_stale_base(args)
-        version = settings.publisher().publish(base, label=folder_name(0), base=settings.register_base)
+        version = publisher.publish(base, label=folder_name(0), base=settings.register_base)
     elif is_delta(folder):
-        return _publish_delta(settings, folder)
+        return _publish_delta(settings, publisher, folder)
     else:
-        version = settings.publisher().publish(folder, label=folder.name)
+        version = publisher.publish(folder, label=folder.name)
     if previous and (number_of(folder.name) or 0) <= previous:
         _announce_restart(settings, version)
     return version
@@ -147,26 +157,41 @@ def _warn_of_stale_base(args: Any) -> None:
             )
 
 
-def _publish_delta(settings: Settings, folder: Path) -> int:
-    client = settings.client()
-    with applied(folder, client, settings.stream, settings.root()) as checkpoint:
-        return client.publish(checkpoint, stream=settings.stream, label=folder.name).version
+def _publish_delta(settings: Settings, publisher: Publisher, folder: Path) -> int:
+    client, patience, stream = publisher.client, patience_of(publisher), settings.stream
+
+    def apply() -> Path:
+        patience.require_caught_up()
+        with contextlib.suppress(UnknownStreamError):  # `applied` says what to do
+            if (state := client.status(stream).state) in _RECOVERING and patience.limit_s > 0:
+                raise UnavailableError(f"the version that {folder.name} builds on is not here yet ({state})")
+        return stack.enter_context(applied(folder, client, stream, settings.root()))
+
+    with contextlib.ExitStack() as stack:
+        send = partial(client.publish, patience.read(apply), stream=stream, label=folder.name)
+        return Attempts(patience, stream, None).publish(folder.name, lambda number: send(version=number)).version
 
 
 def _latest_number(settings: Settings) -> int | None:
-    try:
-        return number_of(settings.client().version(settings.stream).label)
-    except VersionNotReadyError:  # a trainer node knows the versions, but holds none
-        return next((number_of(each.label) for each in settings.client().versions(settings.stream)), None)
-    except UnknownStreamError:
-        return None
+    patience = patience_of(settings.publisher())
+
+    def ask() -> int | None:
+        patience.require_caught_up()
+        try:
+            return number_of(patience.client.version(settings.stream).label)
+        except VersionNotReadyError:  # a trainer node knows the versions, but holds none
+            return next((number_of(each.label) for each in patience.client.versions(settings.stream)), None)
+        except UnknownStreamError:
+            return None
+
+    return patience.call(ask)
 
 
 def _announce_restart(settings: Settings, version: int) -> None:
     """Hold slime until the online hosts have the new run's first version: before that, old folders look current."""
-    client = settings.client()
+    publisher = settings.publisher()
     try:
-        if any(host.online and host.role != "publisher" for host in client.fleet(settings.stream).hosts):
-            client.wait_fleet(settings.stream, version, until="committed", timeout_s=wait_s())
+        if any(host.online and host.role != "publisher" for host in publisher.fleet().hosts):
+            publisher.wait_fleet(version, until="committed", timeout_s=wait_s())
     except UnknownRouteError:  # a daemon of the first release has no barrier
         pass

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ..errors import DaemonError
+from .framework_http import protect_rollouts
 
 _EMPTY_ABORTS: Final = 60
 """As many attempts as slime makes after errors."""
@@ -38,6 +39,7 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     sample without adding a token.
     """
     rollout: Any = importlib.import_module("slime.rollout.sglang_rollout")
+    protect_rollouts(args)
     if hasattr(rollout, "post") and not isinstance(rollout.post, _AskingPost):
         rollout.post = _AskingPost(rollout.post)
     # With images, slime sends only the prompt, so such a sample must begin again.

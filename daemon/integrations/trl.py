@@ -15,7 +15,7 @@ from typing import Any
 from ..errors import BadInputError, DaemonError
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, patience_of
 from .settings import publisher_for
 from .trl_rollout import FleetRollout, RolloutError
 
@@ -75,7 +75,9 @@ class PatchswarmCallback:
                 f"label={label!r}: the only placeholder is {{step}}", remedy="remove the others"
             ) from None
         self.version: int | None = None
-        self._publisher = stream if isinstance(stream, Publisher) else None
+        self._pending: Future[int] | None = None
+        self._awaits_copy = False
+        self._publisher = publisher_for(stream) if isinstance(stream, Publisher) else None
         self._stream = stream if isinstance(stream, str) else None
         self._every_steps = every_steps
         self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
@@ -89,6 +91,7 @@ class PatchswarmCallback:
         """The publisher. It is made on first use, because the callback may be sent to another host."""
         if self._publisher is None:
             self._publisher = publisher_for(self._stream)
+        patience_of(self._publisher).awaits_copy |= self._awaits_copy
         return self._publisher
 
     def on_train_begin(
@@ -190,6 +193,7 @@ class PatchswarmCallback:
             if finished.exception() is None:
                 self.version = finished.result()
 
+        self._pending = future
         if future is not None:
             future.add_done_callback(done)
 

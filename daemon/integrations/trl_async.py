@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import threading
 import time
 import uuid
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
@@ -20,6 +23,7 @@ from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
+from ..trainer.publisher import patience_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Expected
 from .patching import replaced
@@ -30,6 +34,7 @@ _OVERRIDDEN: Final = {
     upstream.AsyncRolloutLoop: "_run_loops _check_sampling_replay _init_kv_cap _control_loop _post _score_group",
 }
 """Private names of TRL. If one were renamed, its override would silently stop applying."""
+_POLL_S: Final = 0.1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,8 +84,13 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
 
     async def _check_sampling_replay(self) -> None:
         """Ask with the gateways' token, which must not reach other users of `self.session`."""
-        with replaced(self, "session", self._connection.session):
-            await super()._check_sampling_replay()
+        check = super()._check_sampling_replay
+
+        async def ask(url: str) -> None:
+            with replaced(self, "session", self._connection.session), replaced(self, "vllm_server_url", url):
+                await check()
+
+        await self._connection.retrying("/server_info", ask)
 
     async def _init_kv_cap(self) -> None:
         """Keep `max_concurrent_rollouts`: /metrics describes one arbitrary host, whose cache would limit the fleet."""
@@ -115,6 +125,10 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
             return fields | {"weight_version": {"min_version": low}}  # a maximum would make updates drain the request
 
         answer = await self._connection.generate(path, body, dict[str, Any], episode.session_id)
+        # A new head may skip numbers, which the trainer learns only when its publish returns.
+        deadline_s = time.monotonic() + self._fleet.endpoint.timeout_s
+        while answer.end > self.model_version and time.monotonic() < deadline_s:  # noqa: ASYNC110 - another process
+            await asyncio.sleep(_POLL_S)
         episode.turns.append(answer.turn(len(answer.body["choices"][0]["token_ids"]), low, self.model_version))
         return answer.body
 
@@ -166,9 +180,12 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self.publisher = self._publish.publisher
         self._blocking = options.get("blocking", True)
         self._has_published = False
+        self._versions: deque[int] = deque(maxlen=args.max_staleness + 1)
+        self._counting = threading.RLock()
         endpoint = Endpoint.of(args.vllm_server_base_url, token, ca_file, args.vllm_server_timeout)
-        args.vllm_server_base_url = endpoint.url
+        args.vllm_server_base_url = ",".join(endpoint.urls)
         self._fleet = _Fleet(endpoint, min(max_lag, args.max_staleness), served_model)
+        patience_of(self.publisher).awaits_copy |= not self._fleet.max_lag
         self._rollout_loop_kwargs: dict[str, Any] = {**self._rollout_loop_kwargs, "fleet": self._fleet}
         with replaced(upstream, "WeightTransferClient", lambda **_: None):  # its constructor requires vLLM
             super().__init__(model, reward_funcs, args, *more, **kwargs)
@@ -196,6 +213,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
             self._publish.on_step_end(*event, model=self.model, processing_class=self.processing_class)
             if self._blocking:
                 collective.on_rank_zero(self._check_published)
+            elif pending := self._publish._pending:  # noqa: SLF001
+                pending.add_done_callback(self._on_published)
         else:
             self._publish.on_train_begin(*event, model=self.model, processing_class=self.processing_class)
             collective.on_rank_zero(self._begin)
@@ -226,14 +245,34 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._set_version(self.model_version + 1)
 
     def _check_published(self) -> None:
-        if (published := self.publisher.flush()) != self.model_version:
+        published = self.publisher.flush()
+        self._follow_gap()
+        if published != self.model_version:
             raise RolloutError(
                 f"the trainer's weights became version {published} of stream {self.publisher.stream!r} instead of "
                 f"{self.model_version}: somebody else published or rolled back",
                 remedy="give each run its own stream, and resume from a checkpoint",
             )
 
+    def _on_published(self, publish: Future[int]) -> None:
+        if publish.exception() is None:
+            self._follow_gap()
+
+    def _follow_gap(self) -> None:
+        """Accept a higher number than was counted, if the head has only skipped or lost those between."""
+        with self._counting:
+            publisher, counted = self.publisher, self.model_version
+            if (last := publisher.last) and last.version > counted:
+                known = patience_of(publisher).call(partial(publisher.client.versions, publisher.stream))
+                if all(each.label == last.label for each in known if counted <= each.version < last.version):
+                    self._versions.pop()
+                    self._set_version(last.version)
+
     def _set_version(self, version: int) -> None:
+        self._versions.append(version)
+        if self._rollout_dataset is not None:  # skipped numbers must not make samples stale
+            skipped = version - self._versions[0] - (len(self._versions) - 1)
+            self._rollout_dataset.max_staleness = self.args.max_staleness + skipped
         self.model_version = version
         self.rollout_worker.update_model_version(version)
 

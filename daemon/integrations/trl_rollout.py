@@ -28,6 +28,8 @@ _TOOL_METHODS: Final = ("_tokenize_prompts", "_tool_call_loop", "_generate_singl
 
 
 class _Callback(Protocol):
+    _awaits_copy: bool
+
     @property
     def publisher(self) -> Publisher: ...
 
@@ -73,7 +75,7 @@ class FleetRollout:
     newest), `gateway` (of the last turn), and `fleet_turns`, which has these three and `tokens` for each turn.
 
     Args:
-        endpoint: The URL of `patchswarm route`, or of one gateway.
+        endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
         callback: The PatchswarmCallback that publishes the trainer's model.
         max_lag: Also accept this many versions before the last published one, but none from an earlier run.
         hosts: Before each batch, wait until so many hosts serve an accepted version ("all", "90%", a count), or None.
@@ -81,7 +83,7 @@ class FleetRollout:
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
         concurrency: The most requests in flight per trainer process.
-        timeout_s: The limit for the wait, and for each turn with its retries.
+        timeout_s: The limit for the wait, and for each turn with its retries. An outage does not count.
 
     Attributes:
         waited_s: How long the last batch waited for the hosts.
@@ -105,6 +107,8 @@ class FleetRollout:
         self.waited_s = 0.0
         self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s)
         self._callback = callback
+        if not max_lag:  # with a lag, the next step's version replaces one that is lost
+            callback._awaits_copy = True  # noqa: SLF001
         self._max_lag = max_lag
         self._hosts = hosts
         self._model = model
@@ -143,6 +147,7 @@ class FleetRollout:
         if not self._has_checked and global_rank() == 0:
             self._has_checked = True
             run_blocking(Expected(fp32_head=getattr(trainer.args, "cast_lm_head_to_fp32", False)).check(self._endpoint))
+        collective.wait_for_ranks()
         labels = columns([episode.turns for episode in episodes])
         if has_tools:
             trainer._tool_call_loop = partial(self._tool_call_loop, trainer, batch, labels)  # noqa: SLF001
@@ -158,7 +163,7 @@ class FleetRollout:
             self._first_version = latest
         oldest = max(latest - self._max_lag, self._first_version)
         if self._hosts is not None:
-            publisher.client.wait_fleet(publisher.stream, oldest, hosts=self._hosts, timeout_s=self._timeout_s)
+            publisher.wait_fleet(oldest, hosts=self._hosts, timeout_s=self._timeout_s)
         return oldest, latest
 
     def _tool_call_loop(self, trainer: Any, batch: _Batch, labels: dict[str, list[Any]], *arguments: Any) -> Any:
@@ -177,6 +182,7 @@ class FleetRollout:
 
         with replaced(trainer, "_generate_single_turn", next_turn):
             result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
+        collective.wait_for_ranks()
         for name, values in columns([episode.turns for episode in batch.episodes]).items():
             labels[name][:] = values  # TRL hands these lists to the reward functions later
         return result

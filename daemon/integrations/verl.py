@@ -7,6 +7,7 @@ The rollout backend "patchswarm", in `verl_backend`, generates on a fleet outsid
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import json
 import sys
@@ -19,10 +20,9 @@ from ..client.errors import LocalError, UnknownStreamError, VersionNotReadyError
 from ..client.schemas import VersionInfo
 from ..trainer.export.precision import is_auto, tensors_in
 from ..trainer.export.side_files import CONFIG, local_copy
-from ..trainer.publisher import Publisher
-from ..trainer.retry import retrying
+from ..trainer.publisher import Publisher, patience_of
 from ..trainer.tensors.arrays import PIECE_BYTES
-from .settings import settings_of, wait_s
+from .settings import publisher_for, settings_of, wait_s
 from .verl_backend.actor import metrics_of
 
 BACKEND: Final = "patchswarm"
@@ -41,7 +41,8 @@ class PatchswarmCheckpointEngine:
 
     The keyword arguments come from `engine_kwargs.patchswarm`, and most are those of `Publisher` and its `publish`.
     `side_files` may be the ID of a cached Hugging Face model. `device` is where received tensors go, by default the
-    worker's accelerator. `timeout_s` limits the wait for a version, by default to $PATCHSWARM_WAIT_S.
+    worker's accelerator. `timeout_s` limits the wait for a version, by default to $PATCHSWARM_WAIT_S plus the time for
+    which the master waits out an outage.
     """
 
     wire_format = "named_tensors"
@@ -58,7 +59,7 @@ class PatchswarmCheckpointEngine:
         dtype: Any = None,
         keep: Sequence[str] = (),
         layout_change: bool = False,
-        retry_s: float = 0.0,
+        retry_s: float | None = None,
         device: str | None = None,
         timeout_s: float | None = None,
     ) -> None:
@@ -76,9 +77,9 @@ class PatchswarmCheckpointEngine:
         )
         self._options: dict[str, Any] = {"dtype": dtype, "keep": keep, "layout_change": layout_change}
         self._tied = _tied_copies(base) if base and is_master and is_auto(dtype) else set()
-        self._retry_s = retry_s
+        self._patience = patience_of(publisher_for(self._publisher, awaits_copy=True))
         self._device = device
-        self._timeout_s = wait_s() if timeout_s is None else timeout_s
+        self._timeout_s = wait_s() + self._patience.limit_s if timeout_s is None else timeout_s
         self._after: Order | None = None
 
     def prepare(self) -> dict[str, Any]:
@@ -86,7 +87,8 @@ class PatchswarmCheckpointEngine:
         if not self.is_master:
             return {}
         try:
-            status = retrying(lambda: self._client.status(self._stream), self._retry_s)
+            self._patience.call(self._patience.require_caught_up)
+            status = self._patience.call(lambda: self._client.status(self._stream))
         except UnknownStreamError:
             return {"after": None}
         newest = status.head or status.current  # a trainer node holds no version
@@ -139,8 +141,10 @@ class PatchswarmCheckpointEngine:
         Raises VersionNotReadyError on a timeout, and LocalError if another version arrives instead.
         """
         version = await asyncio.to_thread(self._wait, _label(global_steps))
-        tensors = self._client.tensors(self._stream, version.version)
-        opened = await asyncio.to_thread(tensors.__enter__)
+        tensors = contextlib.ExitStack()
+        opened = await asyncio.to_thread(
+            self._patience.read, lambda: tensors.enter_context(self._client.tensors(self._stream, version.version))
+        )
         try:
             for name in opened:
                 # Always a copy: verl still holds its last bucket when the lease has ended.
@@ -161,7 +165,7 @@ class PatchswarmCheckpointEngine:
 
     def _wait(self, label: str) -> VersionInfo:
         epoch, version = self._after or (None, -1)
-        found = self._client.wait(self._stream, version + 1, self._timeout_s, epoch=epoch)
+        found = self._patience.wait(self._stream, version + 1, self._timeout_s, epoch=epoch)
         if found is None:
             raise VersionNotReadyError(
                 f"no version of {self._stream!r} after {version} reached this host within {self._timeout_s:g} s",

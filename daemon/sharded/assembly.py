@@ -51,6 +51,7 @@ from ...protocol.wire.serialization import unpack_as
 from ...protocol.wire.signatures import peek, sign, verify
 from ...storage.catalog.database import Mark
 from ...storage.shares.batches import BatchLayout
+from ..client.errors import UnavailableError
 from ..errors import RefusedError
 from ..publish.announcement import Announcer
 from ..publish.chunk_sizing import MIN_CHUNK_BYTES
@@ -78,7 +79,7 @@ class Assembled:
 
 
 class Assembly:
-    """One sharded publish on the head, until `close`. Raises RefusedError unless all `nodes` are online members."""
+    """One sharded publish on the head, until `close`. Raises DaemonError unless all `nodes` are online members."""
 
     def __init__(
         self, context: PublishContext, reserved: Reservation, label: str, layout: BatchLayout, nodes: Sequence[bytes]
@@ -203,9 +204,10 @@ class Assembly:
             raise MessageError("the trainer nodes must be distinct and begin with the head")
         online = self._driver.swarm.presence.is_online
         if absent := [short(node) for node in self._nodes if not (self._gossip.is_member(node) and online(node))]:
-            raise RefusedError(
-                f"trainer node {', '.join(absent)} is offline, revoked or not in the head's cluster: "
-                "see 'patchswarm peers' on the head"
+            may_return = all(map(self._gossip.is_member, self._nodes))  # as after the head's own restart
+            raise (UnavailableError if may_return else RefusedError)(
+                f"trainer node {', '.join(absent)} is offline, revoked or not in the head's cluster",
+                remedy="see 'patchswarm peers' on the head",
             )
 
     def _list(self, node: bytes, new: NewChunks) -> None:

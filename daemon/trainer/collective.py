@@ -14,8 +14,10 @@ from ..errors import BadInputError, DaemonError
 from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
 from .link import Link
+from .outage import Patience, outage_limit_s
 from .pickling import dumps
 from .transport.channel import Channel
+from .transport.messages import NO_JOB
 
 T = TypeVar("T")
 
@@ -43,15 +45,23 @@ def from_all_ranks(value: T) -> list[T]:
     return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
 
 
-def _from_all_ranks(link: Link, value: T, check: Callable[[], None] = lambda: None) -> list[T]:
-    deadline = time.monotonic() + _JOIN_S
+def wait_for_ranks() -> None:
+    """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
+    if world_size() > 1:
+        _from_all_ranks(_link(), None, timeout_s=_STEP_S)
+
+
+def _from_all_ranks(
+    link: Link, value: T, check: Callable[[], None] = lambda: None, timeout_s: float = _JOIN_S
+) -> list[T]:
+    deadline = time.monotonic() + timeout_s
     try:
         if link.rank:
             link.send(dumps(value), 0, deadline)
         others = [] if link.rank else [link.receive(rank, deadline) for rank in range(1, link.size)]
     except RuntimeError as error:
         link.close()
-        raise ShardedPublishError(f"a rank died or did not answer within {_JOIN_S:g} s") from error
+        raise ShardedPublishError(f"a rank died or did not answer within {timeout_s:g} s") from error
 
     def checked() -> list[T]:
         check()
@@ -87,11 +97,10 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
     """
     if world_size() == 1:
         return step()
-    calls, claim = calls_of(distributed(), publisher.stream), 0.0
+    calls = calls_of(distributed(), publisher.stream)
     if gathers:
         calls.enter(label)
-    with contextlib.suppress(LocalError), Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel:
-        claim = 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases send a bool
+    claim = _claim(publisher)
     if gathers:
         calls.announce()
         heads = _from_all_ranks(_link(), claim, calls.check)
@@ -99,6 +108,15 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
     else:
         heads = from_all_ranks(claim)
     return _on_rank(heads.index(max(heads)), step, gathers)
+
+
+def _claim(publisher: Any) -> float:
+    """Rate this rank as the one to publish. If no running daemon can, the head is among those that are down."""
+    try:
+        with Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2, job=NO_JOB) as channel:
+            return 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases send a bool
+    except LocalError:
+        return 0.25 if Patience(publisher.client, outage_limit_s()).expects_daemon() else 0.0
 
 
 def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:

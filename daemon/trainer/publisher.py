@@ -46,7 +46,8 @@ from .export.side_files import CONFIG, narrowed_config
 from .file_filter import DEFAULT_EXCLUDES, is_delta, side_files_in
 from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
-from .retry import TRANSIENT, publish_once, retrying
+from .outage import TRANSIENT, Patience
+from .retry import Attempts
 from .saved import Prepared, SavedCheckpoint, unquantized_base
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
@@ -128,7 +129,8 @@ class Publisher:
             its weights define `dtype="auto"`.
         shard_bytes: The most tensor bytes in one safetensors file.
         piece_bytes: How much of a tensor is copied at once. A CUDA device needs this much, and twice that pinned.
-        retry_s: How long to retry while the daemon is down or busy. A retry never publishes a version twice.
+        retry_s: How long each call waits while the daemon or the head is down or busy. A retry never publishes twice.
+            The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes once a hook uses this object.
 
     Attributes:
         last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm".
@@ -143,20 +145,28 @@ class Publisher:
         side_files: str | os.PathLike[str] | None = None,
         shard_bytes: int = SHARD_BYTES,
         piece_bytes: int = PIECE_BYTES,
-        retry_s: float = 0.0,
+        retry_s: float | None = None,
     ) -> None:
         self.stream = stream
-        self.client = client or Client()
         self.last: PublishResult | None = None
         self._root = Path(staging) if staging is not None else None
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
-        self._retry_s = retry_s
+        self._patience = Patience(client or Client(), retry_s)
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         self._last: Last | None = None
         self._pending: Future[int] | None = None
         self._sharded: ShardedPublisher | None = None
+
+    @property
+    def client(self) -> Client:
+        """The local daemon. Its own methods do not wait out an outage."""
+        return self._patience.client
+
+    @client.setter
+    def client(self, client: Client) -> None:
+        self._patience.client = client
 
     def publish(
         self,
@@ -355,13 +365,14 @@ class Publisher:
         """Wait until enough hosts have a version, as `Client.wait_fleet`. Raises BarrierTimeoutError.
 
         The default version is the last one that this object published, including a background publish.
+        An outage within `retry_s` does not count towards `timeout_s`.
         """
         wanted = self.flush() if version is None else version
-        return self.client.wait_fleet(self.stream, wanted, hosts=hosts, until=until, timeout_s=timeout_s)
+        return self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
 
     def fleet(self) -> FleetStatus:
         """List the version that each host has committed and serves."""
-        return self.client.fleet(self.stream)
+        return self._patience.call(partial(self.client.fleet, self.stream))
 
     def use_base_of(self, model: Any) -> None:
         """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
@@ -454,7 +465,7 @@ class Publisher:
                     self._with_side_files(export, request), self._reader, self._shard_bytes
                 ).publish(channel, label=request.label, version=version, base=request.base, progress=request.progress)
 
-        result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+        result = Attempts(self._patience, self.stream, self.last).publish(request.label, publish, base=request.base)
         self._last = Last(result.manifest, known_of(export.specs))
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
@@ -509,7 +520,7 @@ class Publisher:
             if collective.distributed().get_rank():  # rank 0 has the same error, unless its caller has seen it
                 self._pending = None
         self._sharded = self._sharded or ShardedPublisher(
-            self.stream, self.client.socket, self._reader, self._shard_bytes, self._retry_s
+            self.stream, self.client.socket, self._reader, self._shard_bytes, self._patience
         )
         job = Job(
             request.label,
@@ -522,6 +533,7 @@ class Publisher:
             publish_alone=publish_alone,
             stage_alone=stage_alone if background else None,
             gather=gather,
+            last=self.last,
         )
         return self._sharded.begin(job)
 
@@ -576,7 +588,7 @@ class Publisher:
 
     def _send(self, directory: Path, request: _Request) -> PublishResult:
         publish = partial(self._send_once, directory, request)
-        return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+        return Attempts(self._patience, self.stream, self.last).publish(request.label, publish, base=request.base)
 
     @as_trainer()
     def _send_once(self, directory: Path, request: _Request, version: int | None) -> PublishResult:
@@ -650,22 +662,26 @@ class Publisher:
         return _Staged(files, self._warnings(specs, request, export), specs=specs)
 
     def _staging(self) -> Path:
-        self._root = retrying(lambda: staging.root_of(self.client, self._root), self._retry_s)
+        self._root = self._root or self._patience.call(partial(staging.root_of, self.client))
         return self._root
 
     # -- comparing with the latest version -------------------------------------------------------------------
 
     def _known(self) -> Known | None:
         """Return the latest version's tensors. The remembered ones let a snapshot proceed while the daemon restarts."""
-        if self._retry_s:
+
+        def ask() -> None:
+            if (last := last_layout(self.client, self.stream, self._last)) is None or last is not self._last:
+                self._patience.require_caught_up()
+            self._last = last
+
+        if waits := self._patience.limit_s > 0:
             self._staging()  # learn it while the daemon is up
-        try:
-            self._last = retrying(
-                lambda: last_layout(self.client, self.stream, self._last), 0.0 if self._last else self._retry_s
-            )
-        except TRANSIENT:
-            if self._last is None or not self._retry_s:
-                raise
+        if waits and self._last:
+            with contextlib.suppress(*TRANSIENT):
+                ask()
+        else:
+            self._patience.call(ask)
         return None if self._last is None else self._last.known
 
     def _served(self, request: _Request) -> Known:
@@ -708,6 +724,11 @@ class Publisher:
             names = [name for name in other_halves(specs, self._served(request)) if latest.get(name, "?")[0] in HALVES]
             latest = {**latest, **{name: (specs[name].dtype, latest[name][1]) for name in names}}
         check_layout(self.stream, latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
+
+
+def patience_of(publisher: Publisher) -> Patience:
+    """Return how a publisher waits, for a hook's own calls."""
+    return publisher._patience  # noqa: SLF001
 
 
 def _check_rank(rank: int, world: int) -> None:

@@ -1,72 +1,183 @@
-"""Retry a publish across a restart of the daemon, without publishing it twice."""
+"""Make exactly one lasting version of a trainer's weights, although the head may restart or be replaced meanwhile."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
+
+import msgspec
 
 from ..client.client import Client
 from ..client.errors import (
+    BarrierTimeoutError,
     ConnectionLostError,
-    NotRunningError,
     PublishBusyError,
-    UnavailableError,
+    UnknownRouteError,
     UnknownStreamError,
     VersionNotRisingError,
 )
+from ..client.fleet import BarrierResult
 from ..client.schemas import PublishResult, VersionInfo
+from .outage import TRANSIENT, Outage, Patience
+from .transport import messages
+from .transport.channel import Channel, NoChannelError
 
-TRANSIENT: Final = (NotRunningError, ConnectionLostError, UnavailableError, PublishBusyError)
-_PAUSE_S: Final = 0.25
+COPY_S: Final = 600.0
+"""The longest wait for a version to reach a second machine, without outages."""
+_LOST_S: Final = 10.0
+"""After an outage, the nodes that have a version get this long to connect and say so."""
+_POLL_S: Final = 0.5
 
 T = TypeVar("T")
+
+_log: Final = logging.getLogger("patchswarm")
 
 
 def retrying(call: Callable[[], T], retry_s: float) -> T:
     """Return `call()`, repeating it for up to `retry_s` after its first transient failure."""
-    deadline = None
-    while True:
-        try:
-            return call()
-        except TRANSIENT:
-            deadline = time.monotonic() + retry_s if deadline is None else deadline
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(_PAUSE_S)
+    return Outage("the daemon", retry_s).retry(call, lambda error: isinstance(error, TRANSIENT))
 
 
 def publish_once(
     client: Client, stream: str, label: str, publish: Callable[[int | None], PublishResult], retry_s: float
 ) -> PublishResult:
-    """Call `publish(version)` until it succeeds. The version is None for "the next one".
+    """Do `Attempts.publish` for a caller that has published nothing yet."""
+    return Attempts(Patience(client, retry_s), stream, None).publish(label, publish)
 
-    The daemon may commit and die before it answers, so a new version with this label counts as success after a lost
-    connection. A repeat names its version, and therefore fails if the first attempt commits in the meantime.
-    """
-    if retry_s <= 0:
-        return publish(None)
-    before: list[VersionInfo] | None = None
 
-    def attempt() -> PublishResult:
-        nonlocal before
-        versions = _versions(client, stream)
-        number = None
-        if before is not None:
-            after = max(((each.epoch, each.version) for each in before), default=(0, -1))
+class Attempts:
+    """The attempts at one publish. `last` is the trainer's previous version, which a restored head may not know."""
+
+    def __init__(self, patience: Patience, stream: str, last: PublishResult | None) -> None:
+        self._patience = patience
+        self._client = patience.client
+        self._stream = stream
+        self._failures = patience.failures
+        self._used = (last.epoch, last.version) if last else None
+        self._taken = 0
+        """The highest number that the head has refused. It skips those that its predecessor may have signed."""
+        self._doubt: tuple[int, int] | None = None
+        """The latest version before an attempt that got no answer."""
+
+    def publish(self, label: str, send: Callable[[int | None], PublishResult], *, base: bool = False) -> PublishResult:
+        """Call `send(version)` until it has made a version that is not lost. The version is None for "the next one".
+
+        The daemon may commit and die before it answers, so a new version with this label counts as success after a lost
+        connection. A repeat names its version, and therefore fails if the first attempt commits in the meantime.
+        """
+
+        def attempt() -> PublishResult:
+            versions = _versions(self._client, self._stream)
             for each in versions:
-                if each.label == label and (each.epoch, each.version) > after:
+                if self._doubt and each.label == label and (each.epoch, each.version) > self._doubt:
                     return _recovered(each)
-            number = versions[0].version + 1 if versions else 1
+            try:
+                return self._numbered(send, versions)
+            except ConnectionLostError:
+                self._doubt = self._doubt or max(_newest(versions), self._used or (0, 0))
+                raise
+
+        if self._patience.limit_s <= 0:
+            return send(None)
+        while True:
+            result = self._patience.call(attempt)
+            if base or not self.is_lost(result):
+                return result
+
+    def numbered(self, send: Callable[[int | None], T]) -> T:
+        """Call `send(version)` once, with a number that this trainer has not used. Raises PublishBusyError if taken."""
+        if self._patience.limit_s <= 0 or self._used is None:
+            return send(None)
+        return self._numbered(send, _versions(self._client, self._stream))
+
+    def _numbered(self, send: Callable[[int | None], T], versions: list[VersionInfo]) -> T:
+        known = _newest(versions)
+        newest = max(known, self._used or known)
+        number = max(newest[1], self._taken) + 1 if self._doubt or newest > known else None
         try:
-            return publish(number)
-        except ConnectionLostError:
-            before = versions
-            raise
+            return send(number)
         except VersionNotRisingError as error:
+            self._taken = error.context.get("newest", 0)
             raise PublishBusyError(error.detail) from error
 
-    return retrying(attempt, retry_s)
+    def is_lost(self, result: PublishResult) -> bool:
+        """Wait until a version no longer depends on the head. Return True if it was destroyed with the head first.
+
+        Only now does the trainer still have these weights. Later it would wait for rollouts that no host can make.
+        """
+        patience, missing = self._patience, 0
+        if patience.limit_s <= 0:
+            return False
+        for _ in range(int(COPY_S / _POLL_S)):
+            failures, began_s = patience.failures, time.monotonic()
+            if (fate := patience.call(lambda: self._fate(result))) == "settled":
+                return False
+            missing = missing + 1 if fate == "missing" and failures == patience.failures else 0
+            if missing * _POLL_S >= _LOST_S:
+                _log.warning("version %d of %s was lost with the head: publishing again", result.version, self._stream)
+                self._used, self._doubt, self._failures = (result.epoch, result.version), None, patience.failures
+                return True
+            time.sleep(max(0.0, began_s + _POLL_S - time.monotonic()))
+        _log.warning("version %d of %s has reached no host within %g s", result.version, self._stream, COPY_S)
+        return False
+
+    def _fate(self, result: PublishResult) -> Literal["settled", "spreading", "missing"]:
+        """A version is settled once it outlives the head, or if waiting would not bring that about."""
+        had_outage, version = self._patience.failures != self._failures, result.version
+        try:
+            status = self._client.status(self._stream)
+        except UnknownStreamError:
+            status = None
+        if status and not status.publisher:
+            if self._is_kept_here(result):
+                return "settled"
+            is_missing = had_outage
+        elif not self._patience.awaits_copy:
+            return "settled"
+        elif status and status.durability:
+            if (status.durability.after_one_loss or 0) >= version:
+                return "settled"
+            is_missing = had_outage and (status.durability.available or 0) < version
+        else:
+            is_missing = had_outage and not (status and status.head)
+        if is_missing:
+            self._patience.require_caught_up()
+        try:
+            self._client.wait_fleet(self._stream, version, hosts=1, until="committed", timeout_s=0)
+        except UnknownRouteError:  # a daemon of the first release has no barrier
+            return "settled"
+        except BarrierTimeoutError as error:
+            hosts = msgspec.convert(error.context, BarrierResult).stragglers
+            if not any((each.serving or 0) >= version for each in hosts):  # a delta can precede the commit
+                if is_missing:
+                    return "missing"
+                if not all(each.problem for each in hosts):
+                    return "settled" if self._reaches_a_host(version) else "spreading"
+        return "settled"
+
+    def _reaches_a_host(self, version: int) -> bool:
+        try:
+            self._client.wait_fleet(self._stream, version, hosts=1, until="committed", timeout_s=_POLL_S)
+        except BarrierTimeoutError:
+            return False
+        return True
+
+    def _is_kept_here(self, result: PublishResult) -> bool:
+        """Ask a node with a publish token. One that cannot tell counts as keeping the version."""
+        try:
+            with Channel(self._client.socket, self._stream, COPY_S, job=messages.NO_JOB) as channel:
+                ask = messages.Keep(bytes.fromhex(result.manifest), _POLL_S)
+                return not channel.welcome.can_keep or channel.call(ask, messages.Kept).is_kept
+        except NoChannelError:
+            if self._patience.answers():
+                return True
+            raise
+
+
+def _newest(versions: list[VersionInfo]) -> tuple[int, int]:
+    return max(((each.epoch, each.version) for each in versions), default=(0, 0))
 
 
 def _versions(client: Client, stream: str) -> list[VersionInfo]:

@@ -15,7 +15,7 @@ from ...errors import BadInputError
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher
-from ..settings import global_rank
+from ..settings import global_rank, publisher_for
 from .options import Options
 
 
@@ -38,7 +38,7 @@ def publish(
             side_files=local_copy(engine.model_config.local_path),
             retry_s=options.retry_s,
         )
-    publisher: Publisher = worker.patchswarm_publisher
+    publisher = publisher_for(worker.patchswarm_publisher, awaits_copy=True)
     names = "dtype", "keep", "quantize_like", "fp8_block", "fp8_power_of_two", "layout_change"
     arguments: dict[str, Any] = {name: getattr(options, name) for name in names}
     arguments |= {"label": f"step {step}", "timeout_s": options.timeout_s}

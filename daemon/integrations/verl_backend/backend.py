@@ -95,7 +95,7 @@ class FleetReplica(RolloutReplica):
 
     async def launch_servers(self) -> None:
         """Find the job's ledger, which all replicas share."""
-        self._server_address = self.options.endpoint.split("://")[-1].rstrip("/")
+        self._server_address = self.options.endpoint.split(",")[0].split("://")[-1].rstrip("/")
         ledger = ray.remote(Ledger).options(name=f"patchswarm-{self.options.stream}", get_if_exists=True, num_cpus=0)
         self.ledger = ledger.remote(self.options.max_lag)
 

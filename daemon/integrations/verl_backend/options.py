@@ -29,7 +29,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     fp8_block: int | None = None
     fp8_power_of_two: bool = False
     layout_change: bool = False
-    retry_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    retry_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
     socket: str | None = None
     staging: str | None = None
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -21,6 +20,7 @@ from ....protocol.errors import MessageError
 from ....protocol.ids import Counter, StreamName
 from ....protocol.sharding.records import Numbering
 from ...client.errors import ConnectionLostError, LocalError
+from ...client.keepalive import keep_alive
 from ...pki.tls import Streams
 from ...trainer.transport import messages
 
@@ -30,12 +30,6 @@ NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
 """Stands for the head's part, of which the ranks do not know."""
 
 _POLL_S: Final = 0.02
-_KEEPALIVE: Final = {
-    socket.TCP_KEEPIDLE: 15,
-    socket.TCP_KEEPINTVL: 15,
-    socket.TCP_USER_TIMEOUT: 120_000,
-}
-"""A publish may be silent for hours, so only TCP can tell that the other machine is gone."""
 
 
 class Enter(messages.Message, frozen=True):
@@ -68,11 +62,7 @@ class HeadLink:
 
     def __init__(self, streams: Streams) -> None:
         self._reader, self._writer = streams
-        if (connection := self._writer.get_extra_info("socket")) is not None:
-            with contextlib.suppress(OSError):  # it has closed, which `receive` reports
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                for option, value in _KEEPALIVE.items():
-                    connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        keep_alive(self._writer)
 
     def send(self, message: messages.Message) -> None:
         """Send a message, unless the other end has gone."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -27,6 +27,7 @@ from .head_link import Announced, Enter, Entered, HeadLink, until
 _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
 _ANSWER_S: Final = 30.0
+_PROBE_S: Final = 4.0
 _REMEMBERED_JOBS: Final = 1000
 
 
@@ -63,8 +64,10 @@ class RemoteHead:
                 remedy=f"join with one from 'patchswarm invite --publish {stream}'",
             )
         name = "" if job.startswith(PROCESS) else job  # of a job's processes, only the one that leads gets a number
+        if name == messages.NO_JOB:
+            return
         async with self._entering:
-            if name not in (self._entered, messages.NO_JOB):
+            if name != self._entered:
                 async with self._connected(name) as (_, entered):
                     await self.heard_of(entered.latest)
                 self._entered = name
@@ -72,6 +75,22 @@ class RemoteHead:
     async def heard_of(self, manifest: bytes) -> None:
         """Wait a while for a version's manifest, so that this node's next answers know it."""
         await until(lambda: not manifest or manifest in self._gossip.manifests, _GOSSIP_S)
+
+    async def keep(self, request: messages.Keep) -> messages.Kept:
+        """Wait for a version's records and metadata. With those, the trainer nodes can seed it without the head."""
+
+        def is_kept() -> bool:
+            patch = self._driver.view.transition_to(self.stream, request.manifest)
+            return patch is not None and request.manifest in self._gossip.manifests
+
+        await until(is_kept, request.timeout_s)
+        if not is_kept():
+            try:
+                async with asyncio.timeout(_PROBE_S), self._connected(""):
+                    pass
+            except TimeoutError:
+                raise UnavailableError(f"the head did not answer within {_PROBE_S:g} s") from None
+        return messages.Kept(is_kept())
 
     async def describe(self) -> messages.Described:
         """Return the latest version's tensors."""
@@ -138,20 +157,30 @@ class RemoteHead:
         if len(self._numbers) > _REMEMBERED_JOBS:
             del self._numbers[next(iter(self._numbers))]
 
+    def _addresses(self) -> list[str]:
+        """Return where the head may be: at the end of a working link, in its record, or where this node joined."""
+        head, driver = self._right.head, self._driver
+        links = (driver.peers.by_number.get(each.number) for each in driver.swarm.connected() if each.node == head)
+        advertised = self._gossip.nodes[head].addresses if head in self._gossip.nodes else ()
+        return [
+            *(each.address for each in links if each and each.address),
+            *advertised,
+            *driver.swarm.settings.seeds[:1],
+        ]
+
     async def _dial(self) -> HeadLink:
         head, driver, why = self._right.head, self._driver, "its address is unknown"
         await until(lambda: head in self._gossip.nodes, _GOSSIP_S)
-        advertised = self._gossip.nodes[head].addresses if head in self._gossip.nodes else ()
-        addresses = deque(dict.fromkeys((*advertised, *driver.swarm.settings.seeds[:1])))  # or where this node joined
-        deadline_s = time.monotonic() + _ANSWER_S
-        while addresses:
-            address = addresses.popleft()
+        deadline_s, timeouts, failed = time.monotonic() + _ANSWER_S, Counter[str](), set[str]()
+        while addresses := [each for each in self._addresses() if each not in failed]:  # the head may move meanwhile
+            failed.add(address := min(addresses, key=timeouts.__getitem__))
             try:
                 reader, writer = await driver.handshaker.dial_policy.dial(address, driver.publish_tls)
             except (OSError, ValueError) as error:
                 why = f"{address}: {str(error) or 'no answer'}"
                 if isinstance(error, TimeoutError) and time.monotonic() < deadline_s:  # the head may only be busy
-                    addresses.append(address)
+                    timeouts[address] += 1
+                    failed.remove(address)
                 continue
             session = writer.get_extra_info("ssl_object")
             if session and isinstance(end := tls.classify(session), tls.PublishEnd) and digest(end.node_key) == head:

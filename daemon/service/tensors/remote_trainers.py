@@ -23,7 +23,7 @@ from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport
 from ....protocol.swarm.holdings import Holdings
 from ....protocol.wire.serialization import unpack_as
-from ...client.errors import NotPublisherError, PublishBusyError
+from ...client.errors import NotPublisherError, PublishBusyError, UnavailableError
 from ...errors import DaemonError
 from ...net.copy_query import sync_recipe
 from ...pki import invites
@@ -42,6 +42,7 @@ _log: Final = structlog.get_logger(__name__)
 _ENTER_BYTES: Final = 8192
 _ENTER_S: Final = 10.0
 _LINKS_PER_NODE: Final = 32
+_RECONNECT_S: Final = 120.0
 _RIGHTS_S: Final = 1.0
 
 
@@ -204,7 +205,13 @@ class RemoteTrainers:
     async def _require_right(self, stream: str, nodes: Sequence[bytes]) -> dict[bytes, str]:
         """Return what `_entitled` does. Raises NotPublisherError unless all `nodes` may publish the stream."""
         gossip = self._gossip
-        await until(lambda: all(each in gossip.nodes or gossip.members.is_revoked(each) for each in nodes), _ENTER_S)
+
+        def unknown() -> list[str]:
+            return [short(each) for each in nodes if each not in gossip.nodes and not gossip.members.is_revoked(each)]
+
+        await until(lambda: not unknown(), _ENTER_S)
+        if unknown() and time.monotonic() < self._started_s + _RECONNECT_S:
+            raise UnavailableError(f"the head has just started, and has not heard of node {', '.join(unknown())} yet")
         await self._driver.count_invite_uses()  # a restored head learns of the nodes that joined after its backup
         entitled = await self._entitled()
         if refused := [short(node) for node in nodes if entitled.get(node) != stream]:

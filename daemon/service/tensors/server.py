@@ -129,6 +129,8 @@ class TensorServer:
                 await self._sessions.supply(connection, request)
             case messages.Await():
                 connection.send(messages.Done(await self._sessions.outcome(request)))
+            case messages.Keep() if head := self._sessions.remote_head(stream):
+                connection.send(await head.keep(request))
             case messages.HandOff() if head := self._sessions.remote_head(stream):
                 connection.send(await head.hand_off())
             case _:
@@ -139,7 +141,7 @@ class TensorServer:
         layout, parts = (latest.parts[0].layout, len(latest.parts)) if latest else (b"", 0)
         by_token = self._sessions.remote_head(stream) is not None
         is_head = by_token or self._publisher.is_head_of(stream)
-        return messages.Welcome(self._driver.node, is_head, layout, parts, by_token)
+        return messages.Welcome(self._driver.node, is_head, layout, parts, by_token, can_keep=by_token)
 
     async def _publish(self, connection: Connection, stream: str, request: messages.Publish, job: str) -> None:
         def progress(done: int, total: int) -> None:

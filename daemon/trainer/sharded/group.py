@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ...errors import BadInputError, DaemonError
 from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..link import Link
+from ..outage import TRANSIENT
 from ..pickling import dumps
-from ..retry import TRANSIENT
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -41,6 +41,8 @@ class RankGroup:
         self.rank, self.size = self._link.rank, self._link.size
         self.root = 0
         self.timeout_s = timeout_s
+        self.root_wait_s = 0.0
+        """How much longer the root may take, because it waits out an outage. Its death still shows at once."""
 
     @property
     def usable(self) -> bool:
@@ -134,7 +136,7 @@ class RankGroup:
         return own[self.rank] if own else outcome
 
     def _ask(self, own: object, doing: str) -> Any:
-        deadline = time.monotonic() + self.timeout_s + 2 * _GRACE_S
+        deadline = time.monotonic() + self.timeout_s + self.root_wait_s + 2 * _GRACE_S
         try:
             self._link.send(dumps(own), self.root, deadline)
             return self._link.receive(self.root, deadline)

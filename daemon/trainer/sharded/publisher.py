@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,14 +23,16 @@ import msgspec
 from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
 from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
-from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
+from ...client.client import Client
+from ...client.errors import ConnectionLostError, LocalError, UnavailableError, UnknownVersionError
 from ...client.schemas import PublishProgress, PublishResult
 from ...errors import BadInputError, DaemonError
 from ..calls import calls_of
 from ..collective import check_same_stream, distributed
 from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..layout_check import Known, known_of
-from ..retry import retrying
+from ..outage import PAUSE_S, Outage, Patience
+from ..retry import COPY_S, Attempts
 from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
 from ..transport import messages
@@ -45,7 +48,8 @@ from .sender import ALIGNMENT, Sender, SendPlan
 T = TypeVar("T")
 
 _OUTCOME_S: Final = 5.0
-_ATTEMPTS: Final = 3
+_LONGEST_WAIT_S: Final = 7 * 86400.0
+"""gloo takes no infinite timeout."""
 _AWAY: Final = b"away"
 """Replaces the layout's root in a cached `Welcome` while the daemon restarts, because the real root is unknown."""
 _GATHERED: Final = (
@@ -73,6 +77,8 @@ class Job:
     """Set for a background publish. Stages a model that the leader has whole, and returns a function to publish it."""
     gather: bool = False
     """Whether to gather the model on the leader for an ordinary publish, even if every node has a daemon."""
+    last: PublishResult | None = None
+    """The trainer's previous publish."""
 
 
 @dataclass(frozen=True)
@@ -108,11 +114,13 @@ class Weights:
 class ShardedPublisher:
     """One rank's state between publishes. All ranks must make the same calls, and one publish runs at a time."""
 
-    def __init__(self, stream: str, socket: Path | None, reader: Reader, shard_bytes: int, retry_s: float) -> None:
+    def __init__(
+        self, stream: str, socket: Path | None, reader: Reader, shard_bytes: int, retry_s: float | Patience
+    ) -> None:
         self.stream = stream
         self.reader = reader
         self.shard_bytes = shard_bytes
-        self.retry_s = retry_s
+        self.patience = retry_s if isinstance(retry_s, Patience) else Patience(Client(socket), retry_s)
         self.plan: _Plan | None = None
         self.latest: tuple[bytes, Known | None] = b"", None
         """The root hash of the latest version's layout, and its tensors."""
@@ -121,8 +129,13 @@ class ShardedPublisher:
         self.snapshot = Buffer()
         self._socket = socket
         self._group: RankGroup | None = None
-        self._had_daemon = False
+        self.had_daemon = False
         self._mappings: dict[tuple[int, int], mmap.mmap] = {}
+
+    @property
+    def retry_s(self) -> float:
+        """How long an outage is waited out."""
+        return self.patience.limit_s
 
     def begin(self, job: Job) -> Callable[[], PublishResult]:
         """Do the first half of a publish, and return the second, which must be called.
@@ -132,33 +145,41 @@ class ShardedPublisher:
         if self._group is None or not self._group.usable:
             self._group, self.plan, self.latest = RankGroup(job.timeout_s), None, (b"", None)
         group, publish = self._group, _Publish(self, self._group, job)
-        retries = iter(range(_ATTEMPTS - 1 if self.retry_s else 0))  # counted, so that all ranks give up together
 
         def attempt(half: Callable[[], T]) -> T:
-            while True:
-                try:
-                    return half()
-                except DaemonUnavailableError:
-                    if next(retries, None) is None:
-                        raise
-                except BaseException as error:
-                    if not isinstance(error, DaemonError):  # unknown to the others, who would read on in the next call
-                        group.close()
-                    raise
-                self._had_daemon = True
+            outage = self.patience.outage()
+            try:
+                while True:
+                    try:
+                        result = half()
+                    except DaemonUnavailableError as error:
+                        if self.retry_s <= 0 or not publish.agree_to_retry(outage, error):
+                            self.had_daemon = False
+                            raise
+                    else:
+                        outage.end()
+                        return result
+                    time.sleep(PAUSE_S)
+            except BaseException as error:
+                if not isinstance(error, DaemonError):  # unknown to the others, who would read on in the next call
+                    group.close()
+                raise
 
         attempt(publish.begin)
         return partial(attempt, publish.finish)
 
-    def connect(self, timeout_s: float, *, wait: bool = True) -> Channel:
-        """Connect to the daemon. With `wait`, retry while it restarts. Raises LocalError."""
-        if not wait:
-            return Channel(self._socket, self.stream, timeout_s, self._mappings)
-        wait_s = min(self.retry_s, timeout_s) if self._had_daemon else 0.0
-        self._had_daemon = False
-        channel = retrying(lambda: Channel(self._socket, self.stream, timeout_s, self._mappings), wait_s)
-        self._had_daemon = True
+    def connect(self, timeout_s: float) -> Channel:
+        """Connect to the daemon. Raises LocalError."""
+        channel = Channel(self._socket, self.stream, timeout_s, self._mappings)
+        if not self.had_daemon and self.retry_s > 0:
+            self.patience.answers()
+        self.had_daemon = True
         return channel
+
+    def misses_daemon(self) -> bool:
+        """Return whether a rank without a tensor socket should wait for one. Others have their shards gathered."""
+        patience = self.patience
+        return self.retry_s > 0 and (self.had_daemon or (patience.expects_daemon() and not patience.answers()))
 
 
 class _Publish:
@@ -179,10 +200,27 @@ class _Publish:
         self._latest: Known | None = None
         self._staged: Callable[[], PublishResult] | None = None
         self._warnings: list[str] = []
+        self._attempts = Attempts(publisher.patience, publisher.stream, job.last)
+        self._lacks_daemon = False
+
+    def agree_to_retry(self, outage: Outage, error: DaemonUnavailableError) -> bool:
+        """Return whether to try again. One rank's clock decides, so that all give up together.
+
+        The ranks wait between attempts, where neither their own timeout nor a watchdog of torch runs.
+        """
+        patience = self._publisher.patience
+
+        def decide(ranks: list[tuple[bool, bool]]) -> bool:
+            expected, lacking = map(any, zip(*ranks, strict=True))
+            return (patience.is_given or (expected and not lacking)) and outage.allows_retry(error)
+
+        return self._group.phase("waiting", lambda: (patience.expects_daemon(), self._lacks_daemon), decide)
 
     def begin(self) -> None:
         """Agree on a plan. For a background publish, also copy the weights that `finish` will send."""
         self._group.root, self._group.timeout_s = 0, self._job.timeout_s
+        retry_s = self._publisher.retry_s  # the leader may wait for the commit's outcome, and again for a copy
+        self._group.root_wait_s = min(2 * (retry_s + COPY_S), _LONGEST_WAIT_S) if retry_s > 0 else 0.0
         with contextlib.ExitStack() as stack:
             stack.callback(self._disconnect)
             self._meet_in_one_call()
@@ -228,8 +266,10 @@ class _Publish:
 
     def _connect(self, *, wait: bool = True) -> messages.Welcome | str:
         try:
-            self._connection = self._publisher.connect(self._job.timeout_s, wait=wait)
+            self._connection = self._publisher.connect(self._job.timeout_s)
         except NoChannelError as error:
+            if wait and self._publisher.misses_daemon():
+                raise
             return str(error)
         return self._connection.welcome
 
@@ -279,6 +319,7 @@ class _Publish:
 
     def _require_daemons(self) -> None:
         for rank, reason in self._unreachable.items():
+            self._lacks_daemon = True
             raise DaemonUnavailableError(
                 f"nothing was published: rank {rank} cannot reach its daemon: {reason}",
                 remedy="start that daemon, or set retry_s",
@@ -432,7 +473,7 @@ class _Publish:
                     f"publishing failed on rank {self._group.rank}: {error}", remedy="see that rank's log"
                 ) from error
 
-        self._group.timeout_s = self._job.timeout_s + self._publisher.retry_s
+        self._group.timeout_s = self._job.timeout_s + min(self._publisher.retry_s, _LONGEST_WAIT_S)
         try:
             result = self._group.phase("publishing", publish, lambda _: results[0])
         except ShardedPublishError:
@@ -448,7 +489,8 @@ class _Publish:
         nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
 
         def authorise(_: object) -> messages.Granted:
-            return channel.call(messages.Begin(plan.layout, self._job.label, nodes), messages.Granted)
+            begin = partial(messages.Begin, plan.layout, self._job.label, nodes)
+            return self._attempts.numbered(lambda version: channel.call(begin(version), messages.Granted))
 
         granted = group.phase("authorising the nodes", lambda: None, authorise)
         sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
@@ -480,6 +522,7 @@ class _Publish:
         try:
             result = self._channel.call(messages.Commit(parts), messages.Done).result
         except ConnectionLostError as lost:
+            self._publisher.patience.failures += 1
             try:
                 result = self._outcome(granted)
             except UnknownVersionError:
@@ -489,13 +532,24 @@ class _Publish:
                     f"rank {self._group.rank} lost the head while committing: the version is complete or absent",
                     remedy="restart the daemon and publish again",
                 ) from lost
+        self._disconnect()
+        try:
+            is_lost = self._attempts.is_lost(result)
+        except LocalError as error:  # another attempt could publish twice
+            raise ShardedPublishError(f"version {result.version} may have been lost with the head: {error}") from error
+        if is_lost:
+            raise UnavailableError(f"version {result.version} was lost with the head", remedy="publish again")
         return msgspec.structs.replace(result, warnings=[*self._warnings, *warnings])
 
     def _outcome(self, granted: messages.Granted) -> PublishResult:
+        def ask() -> PublishResult:
+            self._publisher.patience.require_caught_up()
+            with self._publisher.connect(self._job.timeout_s) as channel:
+                request = messages.Await(granted.grant, min(_OUTCOME_S, self._job.timeout_s / 2))
+                return channel.call(request, messages.Done).result
+
         self._disconnect()
-        with self._publisher.connect(self._job.timeout_s) as channel:
-            request = messages.Await(granted.grant, min(_OUTCOME_S, self._job.timeout_s / 2))
-            return channel.call(request, messages.Done).result
+        return self._publisher.patience.call(ask)
 
 
 def _departing(export: Export, departures: Mapping[str, Sequence[str]]) -> Export:

@@ -7,7 +7,7 @@ that, each message is a 4-byte little-endian length and a MessagePack array. `Fa
     one process    Publish -> (Read -> Filled | Progress)* -> Done
     sharded        [Begin -> Granted]  Join -> Joined  (Recover -> Recovered | Filled -> Freed)*
                    Start  (Filled -> Freed)* -> Encoded  [Seal -> Sealed]  [Commit -> Done]
-    other          Describe -> Described, Await -> Done, or HandOff -> Stranded
+    other          Describe -> Described, Await -> Done, Keep -> Kept, or HandOff -> Stranded
 
 The first byte also brings a side socket. A process that writes to it before `Publish` gets one more socket per buffer,
 on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests.
@@ -65,6 +65,8 @@ class Welcome(Message, frozen=True):
     parts: int
     by_token: bool = False
     """The node has a publish token, and passes the leader's calls on to the real head."""
+    can_keep: bool = False
+    """The node answers `Keep`."""
 
 
 class Failed(Message, frozen=True):
@@ -94,6 +96,19 @@ class Await(Message, frozen=True):
 
     grant: bytes
     timeout_s: float
+
+
+class Keep(Message, frozen=True):
+    """Waits up to `timeout_s` until a node with a publish token has all that only the head had of a version."""
+
+    manifest: Digest
+    timeout_s: float
+
+
+class Kept(Message, frozen=True):
+    """Says whether it has. If it has not and the head is down, the answer is `Failed`."""
+
+    is_kept: bool
 
 
 class HandOff(Message, frozen=True):
@@ -244,12 +259,13 @@ class Commit(Message, frozen=True):
     parts: list[SignedPart]
 
 
-Request = Hello | Describe | Await | HandOff | Publish | Filled | Begin | Join | Recover | Start | Seal | Commit
+Request = Hello | Describe | Await | Keep | HandOff | Publish | Filled | Begin | Join | Recover | Start | Seal | Commit
 Answer = (
     Welcome
     | Failed
     | Done
     | Described
+    | Kept
     | Stranded
     | Read
     | Progress

@@ -39,8 +39,8 @@ async def fleet(monkeypatch):
         choice = {"token_ids": body["prompt"][::-1], "logprobs": {"token_logprobs": [-1.0] * len(body["prompt"])}}
         return web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": state.served})
 
-    client = SimpleNamespace(wait_fleet=lambda _stream, version, **_: state.waits.append(version))
-    callback = SimpleNamespace(publisher=SimpleNamespace(stream="s", client=client, flush=lambda: state.latest))
+    publisher = SimpleNamespace(wait_fleet=lambda version, **_: state.waits.append(version), flush=lambda: state.latest)
+    callback = SimpleNamespace(publisher=publisher)
     async with RawTestServer(complete) as server:
         state.rollout = lambda **options: FleetRollout(f"127.0.0.1:{server.port}/v1/", callback, **options)
         yield state

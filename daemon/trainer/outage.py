@@ -1,0 +1,235 @@
+"""Wait out an outage of the local daemon, the head or a router. All hooks and `Publisher` wait in this one way."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final, TypeVar
+
+from ..client.client import Client
+from ..client.errors import (
+    BarrierTimeoutError,
+    ConnectionLostError,
+    LeaseGoneError,
+    LocalError,
+    NotRunningError,
+    PublishBusyError,
+    UnavailableError,
+    UnknownLeaseError,
+    UnknownRouteError,
+    UnknownStreamError,
+    VersionNotReadyError,
+)
+from ..client.fleet import BarrierResult, Until
+from ..client.schemas import VersionInfo
+from ..config.units import parse_duration_s
+from ..errors import BadInputError
+from ..runtime import home_holder
+
+T = TypeVar("T")
+
+RETRY_S: Final = "PATCHSWARM_RETRY_S"
+TRANSIENT: Final = (NotRunningError, ConnectionLostError, UnavailableError, PublishBusyError)
+PAUSE_S: Final = 0.5
+_HOOK_RETRY_S: Final = 1800.0
+_REMIND_S: Final = 60.0
+_POLL_S: Final = 10.0
+
+_REACHED: Final[set[str]] = set()
+"""The addresses at which a daemon has answered this process. A program may make a new `Publisher` at each step."""
+_log: Final = logging.getLogger("patchswarm")
+
+
+def seconds_in(variable: str, default_s: float) -> float:
+    """Return the duration in an environment variable, such as "90" or "2h". Raises BadInputError."""
+    text = os.environ.get(variable) or str(default_s)
+    with contextlib.suppress(ValueError):
+        if float(text) >= 0:
+            return float(text)
+    try:
+        return parse_duration_s(text)
+    except ValueError as error:
+        raise BadInputError(f"{variable}: {error}", remedy="correct the variable") from None
+
+
+def outage_limit_s() -> float:
+    """Return how long a hook waits out an outage: $PATCHSWARM_RETRY_S, or 30 minutes. Raises BadInputError."""
+    return seconds_in(RETRY_S, _HOOK_RETRY_S)
+
+
+class Outage:
+    """Times and logs the wait for `awaited`, from the first failure until `end`. Concurrent calls may share it."""
+
+    def __init__(self, awaited: str, limit_s: float) -> None:
+        self.limit_s = limit_s
+        self._awaited = awaited
+        self._began_s: float | None = None
+        self._logged_s = -math.inf
+
+    def allows_retry(self, failure: object) -> bool:
+        """Note a failure, and return whether the limit leaves time for another attempt."""
+        now_s = time.monotonic()
+        began_s = self._began_s = now_s if self._began_s is None else self._began_s
+        if (left_s := began_s - now_s + self.limit_s) <= 0:
+            if self.limit_s > 0 and self._logged_s < math.inf:
+                self._logged_s = math.inf
+                _log.error("gave up waiting for %s after %g s (see %s)", self._awaited, self.limit_s, RETRY_S)
+            return False
+        if now_s >= self._logged_s + _REMIND_S:
+            self._logged_s = now_s
+            _log.warning("waiting up to %.0f s for %s: %s", left_s, self._awaited, failure)
+        return True
+
+    def end(self) -> None:
+        """Note a success."""
+        began_s, self._began_s, self._logged_s = self._began_s, None, -math.inf
+        if began_s is not None:
+            _log.warning("%s is back after %.0f s", self._awaited, time.monotonic() - began_s)
+
+    def retry(self, call: Callable[[], T], is_transient: Callable[[Exception], bool]) -> T:
+        """Return `call()`, repeating it after transient errors. At the limit, raise the last one."""
+        while True:
+            try:
+                result = call()
+            except Exception as error:
+                if not (is_transient(error) and self.allows_retry(error)):
+                    raise
+            else:
+                self.end()
+                return result
+            time.sleep(PAUSE_S)
+
+
+class Patience:
+    """How a trainer waits for its daemon, and through that for the head.
+
+    A `retry_s` of None means $PATCHSWARM_RETRY_S, or else 0. Only a given one also waits for a daemon's first start.
+
+    Attributes:
+        awaits_copy: Whether a publish on the head lasts until another machine has the version.
+        failures: How many calls have failed in an outage.
+    """
+
+    def __init__(self, client: Client, retry_s: float | None = None) -> None:
+        self.client = client
+        self.is_given = retry_s is not None
+        self.limit_s = seconds_in(RETRY_S, 0.0) if retry_s is None else retry_s
+        self.awaits_copy = False
+        self.failures = 0
+
+    def use_hook_default(self) -> None:
+        """Wait for `outage_limit_s` unless `retry_s` was given, and note whether a daemon answers now."""
+        if not self.is_given:
+            self.limit_s = self.limit_s or outage_limit_s()
+            if self._address not in _REACHED:
+                self.answers()
+
+    def outage(self) -> Outage:
+        """Return the timer for one call."""
+        return Outage("the daemon or the head", self.limit_s)
+
+    def answers(self) -> bool:
+        """Return whether the daemon answers now."""
+        with contextlib.suppress(LocalError):
+            self.client.node()
+            _REACHED.add(self._address)
+            return True
+        return False
+
+    def expects_daemon(self) -> bool:
+        """Return whether a daemon has answered at this address, or has run in its home within the limit."""
+        if self._address in _REACHED:
+            return True
+        home = self.client.socket.parent if self.client.socket else None
+        with contextlib.suppress(OSError):
+            if home and (home / "catalog.sqlite").exists() and home_holder.other_machine(home) in {"", os.uname()[1]}:
+                holder = home_holder.read(home)  # an orderly stop deletes it, which dates the folder
+                return time.time() - (holder.touched_s if holder else home.stat().st_mtime) < self.limit_s
+        return False
+
+    def call(self, ask: Callable[[], T]) -> T:
+        """Return the result of a call to the daemon that may be repeated. At the limit, raise its last error."""
+
+        def attempt() -> T:
+            try:
+                return ask()
+            except UnknownStreamError:
+                self.require_caught_up()
+                raise
+
+        def is_transient(error: Exception) -> bool:
+            if not isinstance(error, TRANSIENT):
+                return False
+            self.failures += 1
+            return self.is_given or not isinstance(error, NotRunningError) or self.expects_daemon()
+
+        if self.limit_s <= 0:
+            return ask()
+        if self._address not in _REACHED:
+            self.answers()
+        result = self.outage().retry(attempt, is_transient)
+        if self._address not in _REACHED:
+            self.answers()
+        return result
+
+    def read(self, use: Callable[[], T]) -> T:
+        """Do `call` for a function that leases a version. A restart ends the lease, and may delay the next one."""
+
+        def attempt() -> T:
+            try:
+                return use()
+            except (LeaseGoneError, UnknownLeaseError, VersionNotReadyError) as error:
+                if self.limit_s <= 0 or (isinstance(error, VersionNotReadyError) and self.failures == before):
+                    raise
+                raise UnavailableError(error.detail) from error
+
+        before = self.failures
+        return self.call(attempt)
+
+    def require_caught_up(self) -> None:
+        """If this trainer waits, raise UnavailableError while a restored head knows only the versions of its backup."""
+        with contextlib.suppress(UnknownRouteError):  # an earlier release does not say
+            if self.limit_s > 0 and self.client.cluster_streams().catching_up:
+                raise UnavailableError(
+                    "the head was restored from a backup, and has not learned the latest version yet",
+                    remedy="see 'patchswarm status'",
+                )
+
+    def wait(self, stream: str, at_least: int, timeout_s: float, epoch: int | None = None) -> VersionInfo | None:
+        """Do `Client.wait`. An outage does not count towards the timeout."""
+        polls = (partial(self.client.wait, stream, at_least, poll_s, epoch=epoch) for poll_s in _polls(timeout_s))
+        return next(filter(None, map(self.call, polls)), None)
+
+    def wait_fleet(
+        self, stream: str, version: int | None, hosts: int | str, until: Until, timeout_s: float | None
+    ) -> BarrierResult:
+        """Do `Client.wait_fleet`. An outage does not count towards the timeout."""
+        poll = partial(self.client.wait_fleet, stream, hosts=hosts, until=until)
+        if self.limit_s <= 0:
+            return poll(version, timeout_s=timeout_s)
+        if version is None:
+            self.call(self.require_caught_up)
+        for poll_s in _polls(timeout_s):
+            try:
+                return self.call(partial(poll, version, timeout_s=poll_s))
+            except BarrierTimeoutError as error:
+                timeout, version = error, error.context.get("version", version)
+        raise timeout
+
+    @property
+    def _address(self) -> str:
+        return str(self.client._address)  # noqa: SLF001
+
+
+def _polls(timeout_s: float | None) -> Iterator[float]:
+    """Split a timeout into polls. One that an outage interrupts begins again."""
+    left_s = math.inf if timeout_s is None else timeout_s
+    while left_s > _POLL_S:
+        yield _POLL_S
+        left_s -= _POLL_S
+    yield left_s
