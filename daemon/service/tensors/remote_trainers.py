@@ -22,6 +22,7 @@ from ....protocol.errors import MessageError
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport
 from ....protocol.swarm.holdings import Holdings
+from ....protocol.wire.manifest import MAX_CONTROLLERS
 from ....protocol.wire.serialization import unpack_as
 from ...client.errors import NotPublisherError, PublishBusyError, UnavailableError
 from ...errors import DaemonError
@@ -223,11 +224,13 @@ class RemoteTrainers:
         return entitled
 
     def _advertise(self, entitled: dict[bytes, str]) -> None:
-        online = self._driver.swarm.presence.online() if entitled else {}
-        self._driver.set_trainers(
-            {
-                node: stream
-                for node, stream in entitled.items()
-                if node in online and (order := self._order(stream)).number("", node) >= order.publishing
-            }
-        )
+        """A router stays listed while it is down, because the head may be down when it returns."""
+        nodes, online = self._gossip.nodes, self._driver.swarm.presence.online() if entitled else {}
+        listed = [
+            node
+            for node, stream in entitled.items()
+            if (node in online or (node in nodes and nodes[node].is_router))
+            and (order := self._order(stream)).number("", node) >= order.publishing
+        ]
+        listed.sort(key=lambda node: (node not in online, not nodes[node].is_router, node))
+        self._driver.set_trainers({node: entitled[node] for node in listed[:MAX_CONTROLLERS]})
