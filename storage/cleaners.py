@@ -34,7 +34,7 @@ def protected(folder: Path) -> Iterator[None]:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             stack.callback(os.close, descriptor)
             _lock(descriptor)
-        if _is_temporary(folder):  # elsewhere, a site's purge policy may forbid touching files
+        if is_temporary(folder):  # elsewhere, a site's purge policy may forbid touching files
             ended = threading.Event()
             stack.callback(ended.set)
             threading.Thread(target=_keep_fresh, args=(folder, ended), name="keep-fresh", daemon=True).start()
@@ -57,7 +57,8 @@ def _lock(descriptor: int) -> None:
     return None
 
 
-def _is_temporary(folder: Path) -> bool:
+def is_temporary(folder: Path) -> bool:
+    """Return whether a folder lies where cleaners usually work."""
     roots = filter(None, (*_TEMPORARY, os.environ.get("TMPDIR")))
     return any(Path(os.path.realpath(root)) in Path(os.path.realpath(folder)).parents for root in roots)
 

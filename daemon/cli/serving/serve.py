@@ -14,7 +14,7 @@ from ...config.home import Home
 from ...config.units import parse_address
 from ...errors import BadInputError, HomeError, RefusedError
 from .. import connect, console, options, sections
-from ..cluster import setup
+from ..cluster import leftovers, setup
 from .gateway import ACCESS, REQUESTS, TIME_LIMITS, UPDATES, gateway, section_of
 
 if TYPE_CHECKING:
@@ -194,6 +194,8 @@ def serve(
 
     # All that can be refused comes before the join, which may spend a token's only use.
     connect.require_here(home, socket)
+    if token:
+        leftovers.set_aside(home)
     config = connect.config_of(home) if home.is_initialised() else Config()
     early = gateway_config(config, home.root)
     command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))

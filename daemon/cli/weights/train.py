@@ -13,7 +13,7 @@ import click
 from ...config.home import Home
 from ...errors import BadInputError, HomeError, InUseError
 from .. import options, sections
-from ..cluster import setup
+from ..cluster import leftovers, setup
 
 _PORTS: Final = range(20_000, 29_000)
 """Below the ports of outgoing connections and of torchrun."""
@@ -143,6 +143,8 @@ def _is_usable(home: Home) -> bool:
     try:
         with home.lock():
             Identity.load(home)
+            if leftovers.is_half_deleted(home):
+                return False
             return not (address := Config.load(home).node.listen) or _is_free(address)
     except (InUseError, HomeError):
         return False

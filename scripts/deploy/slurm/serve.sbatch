@@ -49,6 +49,7 @@ take_home() {
   owner=$(readlink "$root/node") || refuse "cannot write to $root on $SLURMD_NODENAME"
   [[ $owner == "$SLURMD_NODENAME" ]] ||
     refuse "$SLURMD_NODENAME sees the $root of $owner; set PATCHSWARM_SLURM_DIR to a folder on each node's own disk"
+  exec {lock}<"$root" && flock --shared --wait 2 "$lock" # systemd-tmpfiles skips a locked folder
   for number in {0..63}; do
     home=$root/$number
     exec {lock}>>"$home.lock" && flock --nonblock "$lock" && return
@@ -77,7 +78,9 @@ task() {
   take_home
   port=$(free_ports 2 20000 "$SLURM_JOB_ID") || exit
   own=(--home "$home" --gateway-listen "127.0.0.1:$port")
-  [[ -e $home/format ]] || own+=(--listen "0.0.0.0:$((port + 1))")
+  # A new home needs a port, and so does one that `serve` replaces because a cleaner has taken its files.
+  ls "$home"/{format,config.toml,catalog.sqlite,keys/{node.key,node.crt,ca.crt,membership}} &>/dev/null ||
+    own+=(--listen "0.0.0.0:$((port + 1))")
   patchswarm serve "${own[@]}" "$@" "${ranked[@]}" &
   pid=$!
   # Slurm repeats SIGTERM when the grace time ends. A second signal would make `serve` drop its requests.

@@ -151,7 +151,7 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "storage.checkpoint.reader._layouts": _OwnCache(world),
         "storage.checkpoint.reader._parsed": _OwnCache(world),
         "storage.cgroup.free_memory_bytes": lambda: 32 << 30,
-        "storage.cleaners._is_temporary": lambda _: False,
+        "storage.cleaners.is_temporary": lambda _: False,
         "storage.limits.affordable_threads": lambda: 64,
         "storage.limits._quota_cores": lambda: 64,
         "storage.files.Files.boot_id": boot_id,

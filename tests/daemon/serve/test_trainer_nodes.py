@@ -78,6 +78,22 @@ async def test_serve_refuses_the_token_and_a_home_without_a_replica(head, token,
     assert run.call_count == 2
 
 
+@pytest.mark.parametrize("lost", ["format", "keys/node.key"])
+async def test_serve_joins_again_if_a_cleaner_has_been_at_its_home(head, root, monkeypatch, lost):
+    monkeypatch.setattr(serve_main, "run", Mock())
+    monkeypatch.setattr(logs, "configure", Mock())
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=2)
+    home, config = await joined(token, root)
+    async with Single(home, config).running():
+        (home.root / lost).unlink()
+    line = ["serve", "--stream", "qwen", "--engine", "vllm", "--gateway-listen", "127.0.0.1:0", "--site", "b"]
+    line += ["--engine-env", str(stand_in_engine.install(root / "env")), "--home", str(home.root), "--listen", ""]
+    for _ in range(2):
+        result = await asyncio.to_thread(CliRunner().invoke, main, [*line, "--join", token])
+        assert (result.exit_code, (home.root / lost).exists()) == (0, True), result.stderr
+        assert len(list(root.glob("host.damaged-*/catalog.sqlite"))) == 1
+
+
 async def test_no_reader_waits_in_silence_and_a_former_node_is_no_rollout_host(head, token, root):
     await head.publish("qwen", write_tree(root / "v1", model(1)))
     async with Single(*await joined(token, root)).running() as node, AsyncClient(node.config.local.socket) as client:

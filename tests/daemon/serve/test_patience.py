@@ -1,0 +1,87 @@
+"""`serve` and `train` wait for what may still come, and give up on what cannot."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from daemon.nodes import make_head
+from support.streams import model, write_tree
+
+from patchswarm import AsyncClient
+from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.errors import HomeError, RefusedError, UnreachableError
+from patchswarm.daemon.serve import daemon, patience, train, weights
+from patchswarm.daemon.serve.nodes.leader import Leader
+from patchswarm.daemon.serve.other_nodes import OtherNodes
+from patchswarm.daemon.serve.patience import GaveUpError
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """Five minutes pass whenever a limit is looked at."""
+    clock = SimpleNamespace(monotonic=iter(range(0, 10**9, 300)).__next__, time=patience.time.time)
+    for module in patience, train:
+        monkeypatch.setattr(module, "time", clock)
+    for module, name in (weights, "_POLL_S"), (weights, "_HEAR_S"), (train, "_POLL_S"), (train, "_ASK_EVERY_S"):
+        monkeypatch.setattr(module, name, 0)
+    monkeypatch.setattr(daemon, "doubled", lambda *_: 0)
+    return clock
+
+
+async def lease(socket, tell=lambda *_: None, others=None):
+    async with asyncio.timeout(20), AsyncClient(socket) as client, contextlib.AsyncExitStack() as holds:
+        return await weights.lease_current(client, "qwen", holds, tell, None, others or OtherNodes())
+
+
+async def test_serve_gives_up_on_a_socket_without_a_daemon(root):
+    with pytest.raises(GaveUpError, match=r"misspelled\.sock"):
+        await lease(root / "misspelled.sock")
+
+
+async def test_serve_waits_for_a_first_version_until_the_host_is_no_member(head, monkeypatch, clock):
+    def tell(text, _):
+        told.append(text)
+        if len(told) == 20:
+            monkeypatch.setattr(head.driver.swarm.gossip.members, "is_revoked", lambda _: True)
+
+    told = []
+    with pytest.raises(RefusedError, match="revoked"):
+        await lease(head.config.local.socket, tell)
+    assert told == ["waiting for the first version of stream qwen"] * 20
+    monkeypatch.setattr(head.driver.swarm.gossip.members, "is_revoked", lambda _: False)
+    clock.time = lambda: head.driver.renewal.ends_at + 1
+    with pytest.raises(HomeError, match="expired"):
+        await lease(head.config.local.socket)
+
+
+async def test_serve_gives_up_on_a_rank_that_never_joins(head, root):
+    await head.publish("qwen", write_tree(root / "v1", model(1)))
+    leader = Leader(Mock(count=2), {}, Mock(), Mock(), Mock(), 0, Mock())
+    with pytest.raises(GaveUpError, match="node 1 has not joined"):
+        await lease(head.config.local.socket, others=leader)
+
+
+@pytest.mark.parametrize(("code", "error", "starts"), [(1, UnreachableError, 5), (None, GaveUpError, 1)])
+async def test_a_daemon_that_crashes_or_hangs_at_its_start_is_given_up(root, code, error, starts):
+    processes = Mock(run=Mock(return_value=contextlib.nullcontext(Mock(wait_for=AsyncMock(return_value=code)))))
+    async with asyncio.timeout(20), AsyncClient(root / "socket") as client:
+        with pytest.raises(error):
+            await daemon.DaemonSupervisor(processes, client, make_head(root / "h").home, "s", None, as_json=False).run()
+    assert processes.run.call_count == starts
+
+
+async def test_train_waits_out_an_outage_but_not_for_ever(root, monkeypatch):
+    with train.seat_in(root, "train-a", "job", bool) as seat:
+        entered = train.Training(seat, "s", ["true"], 0)._until_entered
+        with pytest.raises(HomeError, match="deleted"):
+            await entered()
+        make_head(seat.home.root)
+        with pytest.raises(GaveUpError):
+            await entered()
+        monkeypatch.setattr(train, "Channel", Mock(side_effect=2 * [*[UnavailableError("no head")] * 4, Mock()]))
+        await entered()
+        monkeypatch.setenv("PATCHSWARM_RETRY_S", "600")
+        with pytest.raises(UnavailableError):
+            await entered()
