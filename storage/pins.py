@@ -74,19 +74,28 @@ class PinStore:
         """Return the directory with a pin's checkpoint, without verifying it."""
         return self._folder(pin) / "files"
 
-    def open(self, pin: VersionId, threads: int) -> Checkout:
-        """Verify every byte of a pin and return it. Raises StorageError if it is damaged."""
-        folder = self._folder(pin)
-        with _reading(folder):
+    def has(self, pin: VersionId) -> bool:
+        """Return whether a pin's directory exists."""
+        return self._folder(pin).exists()
+
+    def describe(self, pin: VersionId) -> Checkout:
+        """Return a pin without verifying its files. Raises StorageError if its tables are damaged."""
+        with _reading(folder := self._folder(pin)):
             if not pin.manifest:
                 raise StorageError("pin.json cannot be read")
             layout, digests = decode_layout((folder / "layout").read_bytes()), (folder / "digests").read_bytes()
-            files = self.files_of(pin)
-            verify_base(files, layout, digests, pin.manifest, threads).close()
+        return Checkout(pin, self.files_of(pin), layout, digests)
+
+    def open(self, pin: VersionId, threads: int) -> Checkout:
+        """Verify every byte of a pin and return it. Raises StorageError if it is damaged."""
+        checkout = self.describe(pin)
+        files, layout = checkout.files, checkout.layout
+        with _reading(self._folder(pin)):
+            verify_base(files, layout, checkout.digests, pin.manifest, threads).close()
             present = {str(path.relative_to(files)) for path in files.rglob("*") if not path.is_dir()}
             if extra := present - {file.path for file in layout.files}:
                 raise StorageError(f"{min(extra)} is not part of the version")
-        return Checkout(pin, files, layout, digests)
+        return checkout
 
     def add(self, checkout: Checkout) -> None:
         """Turn a checkout in a scratch directory into a durable pin. Its files are moved."""

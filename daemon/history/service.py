@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,8 @@ from ..client.errors import NotPublisherError, PublishBusyError, UnavailableErro
 from ..client.reading import require_published
 from ..client.schemas import PublishRequest, PublishResult, VersionInfo
 from ..errors import ConflictError, RefusedError
+from ..errors.bucket import BucketError
+from ..mirror.state.pins import PinMirror
 from ..publish.context import PublishContext
 from ..publish.publisher import Publisher
 from ..publish.rollback import RollbackStep
@@ -35,7 +37,7 @@ class History:
     """The older versions of this node's streams. Implements `api.backend.HistoryBackend`.
 
     `catch_up` waits until a restored head knows the versions that are newer than its backup. With `publishing`, a head
-    that has no copy of the model rolls back by a step too.
+    that has no copy of the model rolls back by a step too. `mirror` adds the pins of the head that this one replaced.
     """
 
     def __init__(
@@ -47,7 +49,9 @@ class History:
         pins: PinStore,
         catch_up: Callable[[], Awaitable[None]] | None = None,
         publishing: tuple[PublishContext, Publisher] | None = None,
+        mirror: PinMirror | None = None,
     ) -> None:
+        self._mirror = mirror
         self._publishing = publishing
         self._catch_up = catch_up
         self._service = service
@@ -71,10 +75,14 @@ class History:
     async def _live_pins(self, stream: str) -> list[VersionId]:
         """Return a stream's pins, except those from before a deletion, which are about to be removed."""
         pins = await asyncio.to_thread(self._pins.list, stream)
+        if self._mirror is not None:
+            here = {(pin.epoch, pin.version) for pin in pins}
+            pins += [pin for pin in self._mirror.of(stream) if (pin.epoch, pin.version) not in here]
         return [pin for pin in pins if pin.epoch > self._gossip.deleted.get(stream, -1)]
 
     async def _pinned_files(self, stream: str) -> dict[bytes, Path]:
-        return {pin.manifest: self._pins.files_of(pin) for pin in await self._live_pins(stream) if pin.manifest}
+        here = filter(self._pins.has, await self._live_pins(stream))
+        return {pin.manifest: self._pins.files_of(pin) for pin in here if pin.manifest}
 
     @asynccontextmanager
     async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
@@ -125,20 +133,25 @@ class History:
         async with self._changing:
             wanted, pinned = await self._find(stream, version)
             async with self._checkout(wanted, pinned) as checkout:
-                if not pinned:
+                if not self._pins.has(wanted):
                     await finish(asyncio.to_thread(self._pins.add, checkout))
+        if self._mirror is not None:
+            await self._mirror.add(wanted)
         return _pinned(wanted)
 
     async def unpin(self, stream: str, version: int | None) -> None:
         """Delete a pinned copy."""
-        async with self._changing:
+        async with self._mirror.barrier.changing() if self._mirror else nullcontext(), self._changing:
             wanted, pinned = await self._find(stream, version)
             name = f"version {wanted.version} of {stream}"
             if not pinned:
                 raise UnknownVersionError(f"{name} is not pinned on this node")
             if wanted in self._readers:
                 raise UnavailableError(f"{name} is being read", remedy="try again when the pull has ended")
-            await finish(asyncio.to_thread(self._pins.remove, wanted))
+            if self._pins.has(wanted):
+                await finish(asyncio.to_thread(self._pins.remove, wanted))
+            if self._mirror is not None:
+                await self._mirror.remove(wanted)
 
     async def _find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
         """Return the version with this number in the newest epoch that has one, and whether it is pinned."""
@@ -161,15 +174,28 @@ class History:
         replica, scratch = self._replicas[wanted.stream], None
         self._readers[wanted] += 1
         try:
-            if pinned:
+            if pinned and self._pins.has(wanted):
                 yield await asyncio.to_thread(self._pins.open, wanted, replica.threads)
             else:
                 scratch = self._pins.make_scratch()
-                yield await self._builder.build(replica, wanted, scratch, await self._pinned_files(wanted.stream))
+                yield await self._build(replica, wanted, scratch, pinned=pinned)
         finally:
             self._readers -= Counter([wanted])
             if scratch is not None:
                 await finish(asyncio.to_thread(remove_tree, Files(), scratch))
+
+    async def _build(self, replica: Replica, wanted: VersionId, scratch: Path, *, pinned: bool) -> Checkout:
+        """Make a version from what the fleet retains, or else from its pin in the mirror."""
+        try:
+            return await self._builder.build(replica, wanted, scratch, await self._pinned_files(wanted.stream))
+        except UnknownVersionError:
+            if not pinned or self._mirror is None:
+                raise
+        try:
+            return await self._mirror.download(wanted, scratch / "mirrored", replica.threads)
+        except BucketError as error:
+            name = f"pinned version {wanted.version} of {wanted.stream}"
+            raise UnavailableError(f"cannot read {name} from the mirror: {error}", remedy="") from None
 
 
 def _pinned(pin: VersionId) -> VersionInfo:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ...protocol.wire.manifest import MirrorRecord
 from ...protocol.wire.mirror_index import list_path
-from .bucket import Bucket
+
+if TYPE_CHECKING:
+    from .bucket import Bucket
 
 MIN_INTERVAL_S: Final = 30.0
 SECONDS_PER_CHUNK: Final = 0.004

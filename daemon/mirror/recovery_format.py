@@ -56,7 +56,7 @@ def recovery_path(ca_key: bytes, place: bytes) -> str:
 def seal_recovery(recovery: Recovery, place: bytes, readers: Iterable[bytes]) -> bytes:
     """Encrypt a recovery object to each of these raw Ed25519 public keys, with HPKE (RFC 9180)."""
     body = pack(recovery)
-    return pack([(_label(key), _SUITE.encrypt(body, _exchange_public(key), _DOMAIN + place)) for key in readers])
+    return pack([(_label(key), encrypt(body, key, _DOMAIN + place)) for key in readers])
 
 
 def open_recovery(sealed: bytes, place: bytes, keys: Iterable[Ed25519PrivateKey]) -> Recovery | None:
@@ -64,12 +64,21 @@ def open_recovery(sealed: bytes, place: bytes, keys: Iterable[Ed25519PrivateKey]
     envelopes = dict(unpack(sealed, _Envelopes, limit=MAX_RECOVERY_BYTES))
     for key in keys:
         if (envelope := envelopes.get(_label(key.public_key().public_bytes_raw()))) is not None:
-            try:
-                body = _SUITE.decrypt(envelope, _exchange_private(key), _DOMAIN + place)
-            except (InvalidTag, ValueError):
-                raise SealError("it does not decrypt") from None
-            return unpack_as(body, Recovery, limit=MAX_RECOVERY_BYTES)
+            return unpack_as(decrypt(envelope, key, _DOMAIN + place), Recovery, limit=MAX_RECOVERY_BYTES)
     return None
+
+
+def encrypt(data: bytes, public_key: bytes, context: bytes) -> bytes:
+    """Encrypt data to a raw Ed25519 public key."""
+    return _SUITE.encrypt(data, _exchange_public(public_key), context)
+
+
+def decrypt(sealed: bytes, key: Ed25519PrivateKey, context: bytes) -> bytes:
+    """Undo `encrypt`. Raises SealError."""
+    try:
+        return _SUITE.decrypt(sealed, _exchange_private(key), context)
+    except (InvalidTag, ValueError):
+        raise SealError("it does not decrypt") from None
 
 
 def _label(public_key: bytes) -> bytes:

@@ -19,6 +19,7 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...storage.errors import StorageError
+from ..config.mirror_url import is_writable
 from ..config.schema import Mirror
 from ..errors import BadInputError, DaemonError
 from ..errors.bucket import BucketError
@@ -28,6 +29,9 @@ from ..replica.replica import Replica
 from ..runtime.threads import cancellable
 from .head_address import keep_addresses
 from .record import current_record, inherited_url, signed_before, written_records
+from .state.pins import PinMirror
+from .state.progress import Progress
+from .state.writer import StateWriter
 
 RETRY_S: Final = 10.0
 TURN_S: Final = 0.5
@@ -53,6 +57,7 @@ class MirrorService:
         owns: Callable[[str], bool],
         report: Callable[[str, str], None],
         replica: Callable[[str], Replica | None] = lambda _stream: None,
+        pins: PinMirror | None = None,
     ) -> None:
         if config.url and importlib.util.find_spec("obstore") is None:
             raise BadInputError(f"mirror.url is set, but {_NO_OBSTORE}")
@@ -66,6 +71,10 @@ class MirrorService:
         self._swarm.downloader.mirror_fallback.unread = self._unread
         context.driver.fence.open_store = _open_store
         context.driver.signed_before |= signed_before(context.catalog)
+        self.pins, barrier = pins, context.driver.state_barrier
+        barrier.backup_invites = Progress.of(context.catalog).backup_invites
+        barrier.is_mirrored = lambda: key is not None and is_writable(self.config.url)
+        barrier.is_required = lambda: self.config.fence and barrier.is_mirrored()
 
     def url_of(self, stream: str) -> str:
         """Return the URL at which this node uses a stream's mirror, or ""."""
@@ -175,6 +184,8 @@ class _Session:
             is_inherited=not is_own,
         )
         self.writer: Writer | None = None
+        self._pins, self._barrier = service.pins, context.driver.state_barrier
+        self._state = StateWriter(bucket, context.driver)
         if is_own and bucket.is_writable and service.key is not None:
             look = partial(self.reader.look, must_exist=True)
             self.writer = Writer(bucket, context, service.key, owns, look, service.replica)
@@ -191,7 +202,10 @@ class _Session:
             return [unusable]  # every stream fails for the same reason
         problems = [*self._failures.values(), *self.reader.problems()]
         if self.writer is not None:
-            problems += self.writer.problems()
+            problems += self.writer.problems() + (self._pins.problems() if self._pins else [])
+            if cause := self._barrier.error:
+                what = "have not been read from the mirror" if self._barrier.is_unread else "are not mirrored"
+                problems.append(f"the head's tokens and rights {what}: {cause}")
         elif self.is_own:
             cause = "an http(s) mirror is read-only; give the head an s3, gs, az or file URL"
             problems += (f"stream {stream} is not mirrored: {cause}" for stream in self._owned())
@@ -204,6 +218,10 @@ class _Session:
                 tasks.create_task(self._check())
             if self.writer is not None:
                 tasks.create_task(self._supervise("address writer", self._keep_addresses))
+                tasks.create_task(self._supervise("state writer", self._state.run))
+                if self._pins is not None:
+                    upload = partial(self._pins.run, self.bucket, self._state.write)
+                    tasks.create_task(self._supervise("pin uploader", upload))
             for name, each in ("reader", self.reader), ("part uploader", self._parts), ("writer", self.writer):
                 if each is not None:
                     tasks.create_task(self._supervise(name, each.run))

@@ -59,7 +59,7 @@ from .data.receiver import ChunkStored
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .listener import Listener
-from .node_record import DELETED_PARTS, GRANTS, OwnRecord, remembered
+from .node_record import DELETED_PARTS, GRANTS, OwnRecord, remembered, stored_grants
 from .peers import LEAVE_S, Peers
 from .view import View
 
@@ -136,6 +136,7 @@ class SwarmDriver:
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
         self._cluster.require_role = self.fence.glance
         self.state_barrier = self._cluster.barrier
+        self.state_barrier.reloads.append(self._load_state)
         self.count_invite_uses = self._cluster.count_uses
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
         self.handshaker = Handshaker(
@@ -398,6 +399,12 @@ class SwarmDriver:
         """Store and advertise `grants`. Raises StorageError."""
         await asyncio.to_thread(self._catalog.put, GRANTS, b"".join(nodes))
         self._record.controllers = nodes
+        self._announce_record()
+
+    def _load_state(self) -> None:
+        """Use the grants and peers that a restored head has just read from its mirror."""
+        self._record.controllers = stored_grants(self._catalog)
+        self.swarm.dialer.add_seeds(stored_peers(self._catalog))
         self._announce_record()
 
     def set_trainers(self, streams: dict[bytes, str]) -> None:

@@ -58,6 +58,12 @@ def remembered(catalog: Catalog) -> tuple[str, ...]:
     return tuple(dict.fromkeys(address for record in latest for address in record.addresses))[:_REMEMBERED]
 
 
+def stored_grants(catalog: Catalog) -> tuple[bytes, ...]:
+    """Return the nodes to which this one grants the right to control generation."""
+    granted = catalog.get(GRANTS) or b""
+    return tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
+
+
 class OwnRecord:
     """Signs this node's record, with serials that rise across restarts and the loss of the catalog."""
 
@@ -86,8 +92,7 @@ class OwnRecord:
         self.engines: tuple[EngineState, ...] = ()
         self.checks: tuple[CheckResult, ...] = ()
         self.vouches: tuple[CheckResult, ...] = ()
-        granted = catalog.get(GRANTS) or b""
-        self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
+        self.controllers = stored_grants(catalog)
         self.trainers: dict[bytes, str] = {}
         self.damaged: set[str] = set()
         """The streams whose copy awaits repair."""

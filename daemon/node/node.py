@@ -47,6 +47,8 @@ from ..history.checkout import CheckoutBuilder
 from ..history.service import History
 from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
+from ..mirror.state.pins import PinMirror
+from ..mirror.state.writer import read_before_start
 from ..net.data.receiver import ChunkStored
 from ..net.driver import LocalEffect, SwarmDriver
 from ..net.head_search import HeadSearch
@@ -125,6 +127,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
             )
         _tell(slot_dir)
         free_orphans()
+        await read_before_start(config.mirror.url, identity, catalog)
         node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
         node.service.kernel_warnings = kernels.warnings
 
@@ -200,6 +203,8 @@ class Node:
         self.driver.swarm.expiry.committed = self._committed
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
+        pins = PinStore(chunks.with_name("pins"))
+        pin_mirror = PinMirror(self.driver, pins, space)
         self._mirroring = MirrorService(
             config.mirror,
             context,
@@ -208,6 +213,7 @@ class Node:
             owns=self.publisher.owns,
             report=self._report,
             replica=self.replicas.get,
+            pins=pin_mirror,
         )
         metrics = Metrics(self.driver, self.replicas)
 
@@ -235,10 +241,17 @@ class Node:
             slots=config.storage.slots,
             backup=Backup.of(catalog),
         )
-        pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(context, retention, space, config)
+        builder = CheckoutBuilder(context, retention, space, config)
         catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
         self._history = History(
-            self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up, (context, self.publisher)
+            self.service,
+            self.replicas,
+            self.driver.swarm.gossip,
+            builder,
+            pins,
+            catch_up,
+            (context, self.publisher),
+            pin_mirror,
         )
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle

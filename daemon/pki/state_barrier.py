@@ -15,6 +15,7 @@ from ..client.errors import UnavailableError
 
 WAIT_S: Final = 4.0
 """An enrollment may wait twice within its own limit of 10 s."""
+_SILENT: Final = "the store has not answered"
 
 
 class StateBarrier:
@@ -46,6 +47,16 @@ class StateBarrier:
         what = "this head was restored from a backup, and has not read its later state from the mirror"
         await self._wait(lambda: not self.is_unread, what, "try again when the mirror works")
 
+    async def read_for_publish(self) -> None:
+        """Do as `read`. Without `mirror.fence`, a store that is down does not hold up publishing."""
+        try:
+            if self.is_required() or not self.error:
+                await self.read()
+        except UnavailableError:
+            if self.is_required():
+                raise
+            self.error = self.error or _SILENT
+
     async def save(self, what: str = "the change") -> None:
         """Have the home's state written now, and wait for that if it `is_required`. Raises UnavailableError."""
         self.changes = wanted = self.changes + 1
@@ -75,4 +86,4 @@ class StateBarrier:
                 while not is_done():
                     await self._progress.wait()
         except TimeoutError:
-            raise UnavailableError(f"{what} ({self.error or 'the store has not answered'})", remedy=remedy) from None
+            raise UnavailableError(f"{what} ({self.error or _SILENT})", remedy=remedy) from None

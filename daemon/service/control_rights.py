@@ -80,7 +80,7 @@ class ControlRights:
         if not _NODE_ID.fullmatch(name):
             raise InvalidRequestError(f"{name[:80]!r} is not a node ID", remedy="give its 64 hex digits")
         node = bytes.fromhex(name)
-        async with self._changing:
+        async with self._driver.state_barrier.changing(), self._changing:
             known = controllers(self._gossip)
             if not (self._driver.node in known and known[self._driver.node].issuer):
                 raise ForbiddenError(

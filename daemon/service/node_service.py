@@ -525,6 +525,10 @@ class NodeService:
                 remedy="have it signed by this cluster's CA, or an issuing key",
             ) from None
 
+    async def save_state(self) -> None:
+        """Mirror the head's state now, and with `mirror.fence`, wait for that. Raises UnavailableError."""
+        await self._driver.state_barrier.save()
+
     def ready(self, query: ReadinessQuery | None = None) -> Readiness:
         """Return whether this node holds the weights that `query` requires."""
         return readiness(self.streams(), query or ReadinessQuery(), is_head=self._driver.renewal.is_head)

@@ -25,7 +25,8 @@ from ..net.driver import SwarmDriver
 from ..pki.issuers import invite_key_id, invite_of, is_issuer
 
 _log: Final = structlog.get_logger(__name__)
-_SETTING: Final = "vouches"
+VOUCHES: Final = "vouches"
+"""The catalog's key for the witnesses and their results."""
 MAX_WITNESSES: Final = 256
 
 
@@ -60,12 +61,16 @@ class Vouching:
 
     def __init__(self, driver: SwarmDriver, catalog: Catalog) -> None:
         self._driver, self._gossip, self._catalog = driver, driver.swarm.gossip, catalog
-        data = catalog.get(_SETTING)
-        self._stored = msgspec.msgpack.decode(data, type=_Stored) if data else _Stored((driver.node,))
+        self._load()
         self._own: tuple[CheckResult, ...] = ()
         self._seen: set[_Entry] = set()
         """The last round's reports. If there are more than fit, they must not displace each other for ever."""
-        self._changing = asyncio.Lock()
+        self._changing = driver.state_barrier.lock
+        driver.state_barrier.reloads.append(self._load)
+
+    def _load(self) -> None:
+        data = self._catalog.get(VOUCHES)
+        self._stored = msgspec.msgpack.decode(data, type=_Stored) if data else _Stored((self._driver.node,))
 
     def status(self) -> Vouches:
         """Return what the issuers vouch for, and this node's witnesses."""
@@ -95,7 +100,7 @@ class Vouching:
             raise InvalidRequestError(f"{name[:80]!r} is not an ID", remedy="give its 64 hex digits")
         if not self._is_issuer(self._driver.node):
             raise ForbiddenError("only a node with a valid issuing key can vouch", remedy="run the command on the head")
-        async with self._changing:
+        async with self._driver.state_barrier.changing(), self._changing:
             witness, known = bytes.fromhex(name), set(self._stored.witnesses)
             if not (granted or witness in known):
                 raise InvalidRequestError(f"{name} is no witness of this node", remedy="see 'patchswarm vouch list'")
@@ -127,7 +132,7 @@ class Vouching:
                 entries = (*entries, msgspec.structs.replace(report, issuer=digest(key) if key else b""))[-MAX_CHECKS:]
         stored = _Stored(witnesses, entries)
         if stored != self._stored:
-            await asyncio.to_thread(self._catalog.put, _SETTING, msgspec.msgpack.encode(stored))
+            await asyncio.to_thread(self._catalog.put, VOUCHES, msgspec.msgpack.encode(stored))
         self._stored, self._seen = stored, set(reports)
         self._advertise()
 

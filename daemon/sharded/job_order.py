@@ -58,6 +58,21 @@ class JobOrder(msgspec.Struct, frozen=True):
         """Return the order given that this job has made a version, which an order from a backup may not show."""
         return JobOrder(max(self.last, number), max(self.publishing, number), self.names, self.nodes)
 
+    def with_order(self, other: JobOrder) -> JobOrder:
+        """Return the order after a restored head has read that of its predecessor.
+
+        If it has numbered jobs meanwhile, they keep their numbers, and only earlier jobs are added.
+        """
+        first = min(other.names.values(), default=0)
+        agrees = all(other.names.get(name) == number for name, number in self.names.items() if number >= first)
+        if agrees and other.last >= self.last and other.publishing >= self.publishing:
+            return other
+        names, nodes = (
+            {key: number for key, number in theirs.items() if number < self.publishing}
+            for theirs in (other.names, other.nodes)
+        )
+        return JobOrder(self.last, self.publishing, _merged(names, self.names), _merged(nodes, self.nodes))
+
     def with_job(self, name: str, number: int, nodes: Iterable[bytes], *, publishes: bool) -> JobOrder:
         """Return the order after the head has heard of a job on these nodes."""
         names = {_key(name.encode()): number} if name else {}

@@ -40,6 +40,10 @@ class Dialer:
         self.needs_seeds = False
         """Whether to dial the seeds even with enough peers."""
 
+    def add_seeds(self, addresses: Iterable[str]) -> None:
+        """Treat more addresses as seeds."""
+        self._seeds = tuple(dict.fromkeys((*addresses, *self._seeds)))
+
     def seek(self, addresses: Iterable[str], every_s: float, now_s: float) -> None:
         """Dial these addresses too, with at most `every_s` between attempts, until the next call."""
         self._sought, self._seek_s = tuple(addresses), every_s

@@ -30,6 +30,7 @@ RAISES = [  # what each right is for, and one request that takes it
     ("POST", "/v1/streams/qwen/versions", Right.PUBLISH),
     ("POST", "/v1/streams/qwen/verify", Right.ADMIN),
     ("POST", "/v1/objects", Right.ADMIN),
+    ("POST", "/v1/node/save", Right.ADMIN),
 ]
 
 

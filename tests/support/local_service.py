@@ -292,6 +292,9 @@ class MemoryService:
         self.accepted.append((kind, data))
         return len(self.accepted) == 1
 
+    async def save_state(self) -> None:
+        self.accepted.append(("state", b""))
+
     def lives(self, stream: str) -> list[VersionLife]:
         self._check(stream)
         return self.told.of(stream)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Protocol
 import msgspec
 
 from ...client.connection import DaemonAddress, read_json
-from ...client.errors import ForbiddenError, InvalidRequestError
+from ...client.errors import ForbiddenError, InvalidRequestError, UnavailableError
 from ...client.schemas import NodeStatus
 from ..auth import Right
 from ..router import Call, Endpoint, Nothing
@@ -37,6 +37,12 @@ def spread(socket: Path, kind: Literal["stream", "revocation"], data: bytes) -> 
         return read_json(response, Accepted).new
 
 
+def save_state(socket: Path) -> None:
+    """Have the daemon on this socket write the head's state to its mirror. Raises LocalError."""
+    with DaemonAddress(socket, "").exchange("POST", "/v1/node/save", timeout_s=_TIMEOUT_S):
+        pass
+
+
 class AdminBackend(Protocol):
     """The node, as these endpoints see it."""
 
@@ -49,6 +55,10 @@ class AdminBackend(Protocol):
 
         Raises InvalidRequestError when it is not signed by whoever should have signed it.
         """
+        ...
+
+    async def save_state(self) -> None:
+        """Mirror the head's state now, and with `mirror.fence`, wait for that. Raises UnavailableError."""
         ...
 
 
@@ -73,7 +83,22 @@ class AdminEndpoints:
                 problems=(InvalidRequestError, ForbiddenError),
                 right=Right.ADMIN,
             ),
+            Endpoint(
+                "POST",
+                "/v1/node/save",
+                "Write the head's tokens and rights to the mirror",
+                self.save,
+                Nothing,
+                Nothing,
+                status=204,
+                problems=(UnavailableError, ForbiddenError),
+                right=Right.ADMIN,
+            ),
         )
+
+    async def save(self, _call: Call[Nothing, Nothing]) -> None:
+        """POST /v1/node/save."""
+        await self._service.save_state()
 
     async def node(self, _call: Call[Nothing, Nothing]) -> NodeStatus:
         """GET /v1/node."""

@@ -43,6 +43,7 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
         raise BadInputError("this is the node itself: run the command on another one with an issuing key")
     data = revocation.revocation(own, name, ca_dir)
     told = distribute(home, "revocation", data)
+    mirror_change(home)
     if as_json:
         console.print_json({"node": name.hex(), "daemon_told": told})
         return
@@ -71,6 +72,8 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
         own = Identity.load(home)
         issuing = ca.make_issuer(own.authority_key(ca_dir), own.ca_certificate, dt.datetime.now(dt.UTC))
         identity.write_issuer(home, issuing)
+    if own.publisher_key is not None:
+        _remind_of_backup()
     key = ca.node_id(issuing.key.public_key().public_bytes_raw())
     if as_json:
         console.print_json({"issuing_key": key.hex(), "not_after": issuing.not_after.timestamp()})
@@ -157,6 +160,7 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     with home.lock():
         own = Identity.load(home)
         streams = rotation.rotate(home, own, own.authority_key(ca_dir))
+    _remind_of_backup()
     if as_json:
         console.print_json({"streams": streams})
         return
@@ -177,6 +181,30 @@ def node_id(text: str, known: Iterable[bytes]) -> bytes:
         state = f"{len(found)} node IDs have this prefix" if found else "no known node ID has this prefix"
         raise BadInputError(f"{text}: {state}; give all 64 digits, 'patchswarm peers --json' shows them")
     return found[0]
+
+
+def mirror_change(home: Home) -> None:
+    """Have a head's daemon mirror what a command has changed. With `mirror.fence`, warn if that has not happened."""
+    from ...client.errors import LocalError, UnavailableError
+    from ...config.schema import Config
+    from ...pki.identity import PUBLISHER_KEY
+
+    config = Config.load(home)
+    if not (config.mirror.url and (home.keys / PUBLISHER_KEY).exists()):
+        return
+    from ...api.routes.admin import save_state
+
+    try:
+        save_state(config.local.socket)
+    except UnavailableError as error:
+        click.echo(f"warning: {error}", err=True)
+    except LocalError:
+        if config.mirror.fence:
+            click.echo("warning: a replacement would forget this change until this head's daemon has run", err=True)
+
+
+def _remind_of_backup() -> None:
+    click.echo("make a new backup: neither the earlier ones nor the mirror have the new key", err=True)
 
 
 def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:

@@ -333,6 +333,7 @@ def invite(
     home.check()
     if withdraw is not None:
         withdraw = _withdraw(home, withdraw)
+        keys.mirror_change(home)
         if as_json:
             console.print_json({"withdrawn": withdraw})
         else:
@@ -367,6 +368,7 @@ def invite(
     token = enrollment.invite(
         home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses, publish=publish or ""
     )
+    keys.mirror_change(home)
     if as_json:
         console.print_json({"token": token, "ttl_s": ttl_s, "uses": uses})
         return

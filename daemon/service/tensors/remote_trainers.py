@@ -66,10 +66,13 @@ class RemoteTrainers:
         self._gossip = self._driver.swarm.gossip
         self._folder = folder
         self._orders: dict[str, JobOrder] = {}
-        self._ordering = asyncio.Lock()
+        self._barrier = self._driver.state_barrier
+        self._barrier.reloads.append(self._orders.clear)
+        self._mirrored: dict[str, JobOrder] = {}
         self._running: dict[str, _Publish] = {}
         self._layouts: dict[str, tuple[bytes, bytes]] = {}
         self._links: Counter[bytes] = Counter()
+        self._started_s = time.monotonic()
 
     async def run(self) -> None:
         """Let the nodes that may publish a stream also control its generation, until cancelled."""
@@ -95,6 +98,7 @@ class RemoteTrainers:
         async with asyncio.timeout(_ENTER_S):
             enter = await link.receive(Enter, _ENTER_BYTES)
         stream = enter.stream
+        await self._barrier.read_for_publish()
         entitled = await self._require_right(stream, [node])
         await wait_for_evidence(self._driver.swarm)  # the jobs' order follows from the signed patches too
         number = await self._number(enter, [node], publishes=False) if enter.job else 0
@@ -174,7 +178,7 @@ class RemoteTrainers:
 
     async def _number(self, enter: Enter, nodes: Sequence[bytes], *, publishes: bool) -> int:
         """Return a job's number, once the order is durable."""
-        async with self._ordering:
+        async with self._barrier.lock:
             before = self._order(enter.stream)
             known = before.with_signed(max((each.job for each in self._gossip.routes(enter.stream)), default=0))
             number = known.number(enter.job, nodes[0], enter.number)
@@ -183,6 +187,9 @@ class RemoteTrainers:
                 self._orders[enter.stream] = order
             if order.publishing != known.publishing:
                 _log.info("a new job publishes", stream=enter.stream, job=enter.job, nodes=len(nodes))
+        if self._mirrored.get(enter.stream) != order:
+            await self._barrier.save("the order of the jobs")
+            self._mirrored[enter.stream] = order
         return number
 
     def _order(self, stream: str) -> JobOrder:

@@ -1,0 +1,178 @@
+"""Read a head's state from the mirror once, and then write it after each change.
+
+A head writes and then checks its term, while its replacement takes the next term and then reads. So with
+`mirror.fence`, the replacement finds every change that the old head has confirmed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from ....protocol.errors import ProtocolError
+from ....protocol.wire.messages import ObjectKind
+from ....storage.catalog.database import Catalog
+from ....storage.errors import StorageError
+from ...config.home import Home
+from ...config.mirror_url import is_writable
+from ...errors import DaemonError
+from ...errors.bucket import BucketError, TooLongError
+from ...net.driver import SwarmDriver
+from ...pki.identity import Identity
+from ...pki.state_barrier import WAIT_S
+from ...runtime.threads import finish
+from .. import audit
+from .format import MAX_STATE_BYTES, Stamp, State, folder_of, open_state, path_of, seal_state, stamps_of
+from .home import collect, merge
+from .progress import Progress
+
+if TYPE_CHECKING:
+    from ..bucket import Bucket
+
+_log: Final = structlog.get_logger(__name__)
+
+POLL_S: Final = 5.0
+"""The delay for changes of which nothing tells the writer, such as a new peer or another issuer's revocation."""
+RETRY_S: Final = 1.0
+
+
+class _DamagedError(BucketError):
+    remedy = "delete it to go on with the backup's tokens and rights"
+
+
+async def read_before_start(url: str, own: Identity, catalog: Catalog) -> None:
+    """On a restored head, try to merge the mirror's state, so that its first record and its first dials are right.
+
+    The old head may still write, so the StateWriter reads again. It also reports what fails here.
+    """
+    with contextlib.suppress(DaemonError, StorageError, OSError, ImportError):
+        if own.publisher_key and is_writable(url) and (progress := Progress.of(catalog)).backup_invites is not None:
+            from ..bucket import Bucket
+
+            async with asyncio.timeout(WAIT_S):
+                found = await _read_after(Bucket(url), own, progress.stamp)
+            if found:
+                await finish(asyncio.to_thread(merge, Home(own.keys.parent), catalog, *found))
+
+
+async def _read_after(bucket: Bucket, own: Identity, known: Stamp) -> tuple[Stamp, State] | None:
+    """Return the newest state, if it is later than `known`. Raises BucketError."""
+    stamp = max(stamps_of(await bucket.sizes(folder_of(own.node_id))), default=known)
+    return (stamp, await _read(bucket, own, stamp)) if stamp > known else None
+
+
+async def _read(bucket: Bucket, own: Identity, stamp: Stamp) -> State:
+    path = path_of(own.node_id, stamp)
+    try:
+        got = await bucket.get(path, MAX_STATE_BYTES)
+        return await asyncio.to_thread(open_state, got.data if got else b"", stamp, own.node_key)
+    except (ProtocolError, TooLongError) as error:
+        raise _DamagedError(f"{bucket.url}/{path} is damaged: {error.args[0]}") from None
+
+
+class StateWriter:
+    """Keeps the head's state in one store, and tells the driver's `state_barrier` how far it is."""
+
+    def __init__(self, bucket: Bucket, driver: SwarmDriver) -> None:
+        self._bucket, self._driver, self._own = bucket, driver, driver.identity
+        self._barrier, self._catalog = driver.state_barrier, driver.catalog
+        self._home = Home(driver.identity.keys.parent)
+        self._lock = asyncio.Lock()
+        self._has_read = False
+        self._written: State | None = None
+        self._object = "", 0  # its path and size
+        self._audited_s = 0.0
+
+    async def run(self) -> None:
+        """Write until cancelled."""
+        barrier = self._barrier
+        while True:
+            barrier.changed.clear()
+            try:
+                await self.write()
+            except (DaemonError, StorageError, OSError) as error:
+                if not barrier.error:
+                    _log.warning("could not mirror the head's state; will retry", reason=str(error))
+                barrier.error = str(error)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_S if barrier.error else POLL_S):
+                    await barrier.changed.wait()
+
+    async def write(self) -> None:
+        """Return once the mirror has the home's present state. Raises DaemonError, StorageError and OSError."""
+        async with self._lock:
+            if not self._has_read:
+                await self._read()
+            if self._written and time.monotonic() >= self._audited_s + audit.MIN_INTERVAL_S:
+                if await self._bucket.size(self._object[0]) != self._object[1]:
+                    self._written = None
+                self._audited_s = time.monotonic()
+            changes = self._barrier.changes
+            outdated = await self._put() if await self._collect() != self._written else []
+            self._barrier.error = ""
+            self._barrier.advance(changes)
+            with contextlib.suppress(BucketError):  # the next write lists them again
+                await self._bucket.delete(path_of(self._own.node_id, each) for each in outdated)
+
+    async def _read(self) -> None:
+        driver, barrier, catalog = self._driver, self._barrier, self._catalog
+        await driver.fence.check()
+        try:
+            found = await _read_after(self._bucket, self._own, Progress.of(catalog).stamp)
+        except _DamagedError:
+            if barrier.is_unread:
+                raise
+            found = None
+        if found:
+            self._see(found[0])
+        async with barrier.lock:
+            try:
+                if found:
+                    await finish(asyncio.to_thread(merge, self._home, catalog, *found))
+            finally:
+                if found:
+                    driver.learn((ObjectKind.REVOCATION, each) for each in found[1].revocations)
+                    for reload in barrier.reloads:
+                        reload()
+        if barrier.backup_invites is not None:
+            await finish(asyncio.to_thread(Progress(Progress.of(catalog).stamp).store, catalog))
+        self._has_read, barrier.backup_invites = True, None
+        barrier.advance()
+
+    def _see(self, stamp: Stamp) -> None:
+        self._driver.term.see(stamp[0])
+        self._driver.term.require()
+
+    async def _collect(self) -> State:
+        swarm = self._driver.swarm
+        revocations = [data for _, data in swarm.gossip.words_for("", set())]
+        online, nodes = swarm.presence.online(), swarm.gossip.nodes
+        others = sorted(nodes.keys() - {self._own.node_id}, key=lambda node: (node not in online, node))
+        peers = [address for node in others if not nodes[node].unlisted for address in nodes[node].addresses[:2]]
+        return await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers))
+
+    async def _put(self) -> list[Stamp]:
+        """Write a new object, and return those that it outdates."""
+        own, driver, self._written = self._own, self._driver, None
+        if driver.renewal.is_copied:
+            raise BucketError("another daemon runs with the keys of this node", remedy="")
+        others = stamps_of(await self._bucket.sizes(folder_of(own.node_id)))
+        term, serial = Progress.of(self._catalog).stamp
+        for other in (each for each in others if each > (term, serial)):
+            with contextlib.suppress(_DamagedError):
+                await _read(self._bucket, own, other)
+                self._see(other)
+                term, serial = other
+        stamp = max(term, driver.term.number), serial + 1
+        # Stored first, so that a state with a later stamp than a backup's is also younger than that backup.
+        await finish(asyncio.to_thread(Progress(stamp).store, self._catalog))
+        state = await self._collect()
+        path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal_state, state, stamp, own.node_key)
+        await self._bucket.put(path, sealed)
+        await driver.fence.check()
+        self._written, self._object, self._audited_s = state, (path, len(sealed)), time.monotonic()
+        return [each for each in others if each != stamp]

@@ -1,0 +1,270 @@
+"""A head that is restored from its first backup knows all that its predecessor has decided since."""
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+from daemon.mirror.test_mirroring import STREAM, a_head, mirrored_up_to, place, published, quick  # noqa: F401
+from daemon.single import Single, member_of, until
+from local_fleet import free_port
+from msgspec.structs import replace
+from support.streams import read_tree
+
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.cli.cluster.keys import mirror_change
+from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionError
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.errors import RefusedError, UnreachableError
+from patchswarm.daemon.history.checkout import CheckoutBuilder
+from patchswarm.daemon.mirror import audit
+from patchswarm.daemon.mirror.recovery_format import decrypt, encrypt
+from patchswarm.daemon.mirror.state import pins, writer
+from patchswarm.daemon.pki import enrollment, invites, state_barrier
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.pki.stored import open_catalog
+from patchswarm.daemon.pki.term import ReplacedError
+from patchswarm.daemon.service.tensors.head_link import Enter
+from patchswarm.daemon.sharded.job_order import JobOrder
+from patchswarm.protocol.wire.enrollment import decode_token
+from patchswarm.protocol.wire.messages import ObjectKind
+
+# ruff: noqa: F811
+
+
+class Heads:
+    """The homes of one head with a fenced mirror."""
+
+    def __init__(self, root, place):
+        self.root, self.place, self.names = root, place, map(str, itertools.count())
+        self.home, _ = a_head(root, place)
+        backup._change_config(self.home, {"mirror": {"url": place.write, "fence": True}})
+        self.back_up()
+
+    def back_up(self):
+        (self.root / "backup").write_bytes(backup.create(self.home))
+
+    def restore(self):
+        self.home = Home.at(self.root / next(self.names))
+        backup.ensure_restored(self.root / "backup", self.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}})
+        return self
+
+    def running(self):
+        return Single(self.home, Config.load(self.home)).running()
+
+    def invite(self, **options):
+        return enrollment.invite(self.home, Identity.load(self.home), Config.load(self.home), ttl_s=600, **options)
+
+    def withdraw(self, token):
+        assert invites.withdraw(self.home.invites, decode_token(token).invite.hex())
+
+    async def join(self, token):
+        home, addresses = Home.at(self.root / next(self.names)), Config.load(self.home).node.addresses
+        return (await enrollment.join(token, home, site="b", listen="", addresses=addresses)).node_id
+
+    @contextlib.contextmanager
+    def outage(self):
+        away = self.place.folder.rename(self.root / "away")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(state_barrier, "WAIT_S", 0.1)
+            yield
+        away.rename(self.place.folder)
+
+
+@pytest.fixture
+def heads(root, place, monkeypatch):
+    monkeypatch.setattr(writer, "RETRY_S", 0.05)
+    monkeypatch.setattr(pins, "TURN_S", 0.05)
+    monkeypatch.setattr(state_barrier, "WAIT_S", 8.0)
+    return Heads(root, place)
+
+
+async def job_number(head, name):
+    return await head.node._remote_trainers._number(Enter(STREAM, name, 0), [name.encode()], publishes=True)
+
+
+async def test_tokens_revocations_and_jobs_survive_two_replacements(heads):
+    used, withdrawn, withdrawn_later = heads.invite(), heads.invite(), heads.invite()
+    heads.back_up()
+    async with heads.running() as head:
+        young, publishing = heads.invite(), heads.invite(uses=5, publish=STREAM)
+        heads.withdraw(withdrawn)
+        trainer = await heads.join(publishing)
+        await head.driver.accept(ObjectKind.REVOCATION, revocation(head.identity, bytes(32), None))
+        assert [await job_number(head, name) for name in "ab"] == [1, 2]
+        await heads.join(used)
+    heads.restore().withdraw(withdrawn_later)
+    async with heads.running() as head:
+        await head.driver.state_barrier.read()
+        assert await job_number(head, "c") == 3
+    async with heads.restore().running() as head:
+        for token, cause in (used, "used already"), (withdrawn, "withdrawn"), (withdrawn_later, "withdrawn"):
+            with pytest.raises(RefusedError, match=cause):
+                await heads.join(token)
+        await heads.join(young)
+        ((stream, invite),) = invites.for_publishing(heads.home.invites)
+        assert (stream, invite.spent_by, invite.uses_left) == (STREAM, (trainer.hex(),), 4)
+        assert head.driver.swarm.gossip.members.is_revoked(bytes(32))
+        assert [await job_number(head, name) for name in "cab"] == [3, 1, 2]
+    assert not any(trainer.hex().encode() in data for data in heads.place.files.values())
+
+
+async def test_grants_and_witnesses_survive_and_the_new_head_dials_a_later_host(heads, root, monkeypatch):
+    async with heads.running() as old:
+        await old.driver.set_grants((bytes(32),))
+        heads.back_up()
+        async with member_of(old, root, listen=f"127.0.0.1:{free_port()}") as host:
+            node, hosts = host.driver.node, old.node.service.hosts
+            await until(lambda: old.driver.swarm.gossip.is_member(node))
+            await hosts.set_controller(bytes(32).hex(), granted=False)
+            await hosts.set_witness(node.hex(), granted=True)
+            await hosts.set_controller(node.hex(), granted=True)
+            monkeypatch.setattr(host.driver.handshaker, "dial", lambda _: asyncio.sleep(0))
+            await old.stop()
+            async with heads.restore().running() as new:
+                await until(lambda: any(new.driver.swarm.connected()))
+                assert new.driver.grants == (node,)
+                assert node.hex() in new.node.service.hosts.vouches().witnesses
+    with open_catalog(heads.restore().home) as catalog:
+        await writer.read_before_start(heads.place.write, old.identity, catalog)
+    with heads.outage():
+        async with heads.running() as new:
+            assert new.driver.grants == (node,)
+
+
+async def test_a_backup_that_is_younger_than_the_mirror_keeps_its_withdrawal(heads):
+    async with heads.running() as head:
+        await head.driver.set_grants((bytes(32),))
+        await head.driver.state_barrier.save()
+        with heads.outage():
+            with pytest.raises(UnavailableError, match="replacement would forget"):
+                await head.node.service.hosts.set_controller(bytes(32).hex(), granted=False)
+            await head.stop()
+    heads.back_up()
+    async with heads.restore().running() as head:
+        await head.driver.state_barrier.read()
+        assert head.driver.grants == ()
+
+
+async def test_an_outage_of_the_store_is_told_and_costs_no_token(heads, capsys):
+    once, many = heads.invite(), heads.invite(uses=3)
+    mirror_change(heads.home)
+    assert "until this head's daemon has run" in capsys.readouterr().err
+    async with heads.running() as head:
+        await asyncio.to_thread(mirror_change, heads.home)
+        assert "would forget" not in capsys.readouterr().err
+        with heads.outage():
+            await heads.join(many)
+            with pytest.raises(UnreachableError, match="mirror"):
+                await heads.join(once)
+            await asyncio.to_thread(mirror_change, heads.home)
+            assert "would forget" in capsys.readouterr().err
+            for _ in range(2):
+                with pytest.raises(UnavailableError, match="order of the jobs"):
+                    await job_number(head, "a")
+            head.node.reconfigure(replace(head.config, mirror=replace(head.config.mirror, fence=False)))
+            assert await job_number(head, "a") == 1
+            await heads.join(once)
+
+
+@pytest.mark.parametrize("fault", ["unsigned", "renamed", "cut short"])
+async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads, fault, monkeypatch):
+    token = heads.invite(uses=3)
+    heads.back_up()
+    async with heads.running() as head:
+        await head.driver.state_barrier.save()
+    (path,) = heads.place.folder.glob("state/*/*")
+    if fault == "renamed":
+        path = path.rename(path.with_name(path.name[:-1] + "f"))
+    else:
+        own, context = head.identity, b"patchswarm head state 1\0"
+        body = decrypt(path.read_bytes(), own.node_key, context)[64:]
+        path.write_bytes(encrypt(bytes(64) + body, own.node_public_key, context) if fault == "unsigned" else b"x")
+    monkeypatch.setattr(state_barrier, "WAIT_S", 0.1)
+    async with heads.restore().running() as head:
+        await until(lambda: f"{path.name} is damaged" in "".join(head.node.service.node().problems))
+        with pytest.raises(UnreachableError, match="mirror"):
+            await heads.join(token)
+        await heads.join(heads.invite(uses=3))
+        path.unlink()
+        await until(lambda: not head.driver.state_barrier.is_unread)
+        await heads.join(token)
+
+
+async def test_a_replaced_head_that_writes_late_changes_and_confirms_nothing(heads, monkeypatch):
+    token, writing, resume = heads.invite(), asyncio.Event(), asyncio.Event()
+    with contextlib.suppress(ReplacedError):
+        async with heads.running() as old:
+            await old.driver.state_barrier.save()
+            (session,) = old.node._mirroring._sessions.values()
+            put = session.bucket.put
+
+            async def delayed(path, data):
+                writing.set()
+                await resume.wait()
+                await put(path, data)
+
+            monkeypatch.setattr(session.bucket, "put", delayed)
+            heads.invite()
+            saving = asyncio.create_task(old.driver.state_barrier.save())
+            await writing.wait()
+            async with heads.restore().running():
+                await heads.join(token)
+            resume.set()
+            await until(old._task.done)
+    assert saving.cancel() or isinstance(saving.exception(), UnavailableError)
+    async with heads.restore().running():
+        with pytest.raises(RefusedError, match="used already"):
+            await heads.join(token)
+
+
+async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned(heads, root, monkeypatch):
+    def objects():
+        return sorted(path for path in heads.place.folder.glob("pins/*/*") if "#" not in path.name)
+
+    async def not_retained(*_):
+        raise UnknownVersionError("no longer retained")
+
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.1)
+    async with heads.running() as head:
+        history = head.node.service.history
+        await history.pin(STREAM, await published(head, root, 0))
+        kept = objects()
+        await mirrored_up_to(head, await published(head, root, 1))
+        with heads.outage(), pytest.raises(UnavailableError, match="replacement would lose"):
+            await history.pin(STREAM, 2)
+        await history.pin(STREAM, 2)
+        await history.unpin(STREAM, 2)
+        for path in (kept[0], *heads.place.folder.glob("state/*/*")):
+            path.unlink(missing_ok=True)
+        await until(lambda: objects() == kept and any(heads.place.folder.glob("state/*/" + "?" * 33)))
+    monkeypatch.setattr(CheckoutBuilder, "build", not_retained)
+    async with heads.restore().running() as head:
+        history, intact = head.node.service.history, kept[0].read_bytes()
+        await head.committed(STREAM, 2)
+        await head.driver.state_barrier.read()
+        assert [pin.version for pin in await history.pins(STREAM)] == [1]
+        kept[0].write_bytes(intact[:-1])
+        with pytest.raises(UnavailableError, match="is damaged"):
+            await history.pin(STREAM, 1)
+        await until(lambda: "pinned version 1" in "".join(head.node.service.node().problems))
+        kept[0].write_bytes(intact)
+        await until(lambda: "pinned version 1" not in "".join(head.node.service.node().problems))
+        assert (await history.rollback(STREAM, 1, "")).version == 3
+        assert read_tree((await head.committed(STREAM, 3)).path) == read_tree(root / "trainer" / "0")
+        await history.pin(STREAM, 1)
+        assert read_tree(*heads.home.root.glob(f"pins/{STREAM}/*/files")) == read_tree(root / "trainer" / "0")
+        await history.unpin(STREAM, 1)
+        await until(lambda: not objects())
+
+
+def test_a_job_that_began_before_the_mirror_was_read_goes_on():
+    def order_of(order, *names):
+        for name in names:
+            order = order.with_job(name, order.last + 1, [name.encode()], publishes=True)
+        return order
+
+    merged = order_of(JobOrder().with_signed(1), "new").with_order(order_of(JobOrder(), "a", "b", "c"))
+    assert merged.number("a", b"") < merged.number("new", b"") == merged.publishing
