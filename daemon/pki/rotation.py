@@ -11,7 +11,7 @@ from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import object_digest, sign
 from ...storage.catalog.database import Catalog
-from ..config.home import Home
+from ..config.home import Home, sync_folder
 from ..errors import RefusedError
 from .identity import PUBLISHER_KEY, Identity
 from .keyfiles import read_key, write_key
@@ -56,6 +56,7 @@ def rotate(home: Home, own: Identity, ca_key: Ed25519PrivateKey) -> dict[str, in
         begun = {each.stream: each.epoch for each in streams if each.publisher == new}
         _bind(catalog, ca_key, epochs, key)
     new_file.replace(home.keys / PUBLISHER_KEY)
+    sync_folder(home.keys)  # with the old key back after a power cut, the head could not publish
     return epochs | begun
 
 
