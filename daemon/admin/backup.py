@@ -162,7 +162,7 @@ def _fill_catalog(home: Home, own: Identity, peers: list[list[str]], made_at: in
             if record.publisher == publisher and (latest := gossip.head_header(stream)):
                 catalog.raise_mark(stream, latest.epoch, latest.version, latest.digest)
                 known[stream] = latest.epoch, latest.version
-        Backup(made_at, known).store(catalog)
+        Backup(made_at, known, len(peers)).store(catalog)
         Progress(Progress.of(catalog).stamp, frozenset(path.stem for path in home.invites.iterdir())).store(catalog)
 
 

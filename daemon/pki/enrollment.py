@@ -49,6 +49,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import Signable, object_digest, peek, sign, verify
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
+from ..client.errors import UnavailableError
 from ..config import schema as configuration
 from ..config.home import Home
 from ..config.proxy import Proxy, environment_variable
@@ -92,6 +93,12 @@ _REFUSALS: Final[dict[Reason, str]] = {
 
 class _TokenRefusedError(RefusedError):
     """An issuer refused the token itself, so no other issuer is asked."""
+
+
+class _NotNowError(UnreachableError):
+    """An issuer answered, but cannot decide at present."""
+
+    remedy = "see 'patchswarm status' on the head, and try again"
 
 
 def _utc_now() -> dt.datetime:
@@ -214,10 +221,16 @@ async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
 
 
 async def _answer(issuer: Issuer, request: JoinMessage, challenge: bytes) -> Welcome | Refusal:
-    if issuer.cluster is not None:
-        await issuer.cluster.count_uses()
-    answer = await asyncio.to_thread(issuer.answer, request, challenge)
-    if isinstance(answer, Welcome) and issuer.cluster is not None:
+    if issuer.cluster is None or not isinstance(request, Enrol):
+        return await asyncio.to_thread(issuer.answer, request, challenge)
+    await issuer.cluster.count_uses()
+    try:
+        async with issuer.cluster.admitting(request.invite):
+            answer = await asyncio.to_thread(issuer.answer, request, challenge)
+    except (UnavailableError, UnreachableError) as error:
+        _log.warning("cannot enroll a node now", reason=str(error))
+        return Refusal(Reason.UNAVAILABLE)
+    if isinstance(answer, Welcome):
         peers = issuer.cluster.peer_addresses(MAX_JOIN_BYTES - len(encode_join(answer)))
         return Welcome(answer.certificate, answer.membership, answer.seeds, peers)
     return answer
@@ -388,6 +401,8 @@ async def _enroll_anywhere(
                 raise
             except (UnreachableError, RefusedError) as error:
                 failures.append(error)
+    if not_now := [each for each in failures if isinstance(each, _NotNowError)]:
+        raise not_now[0]
     if all(isinstance(each, UnreachableError) for each in failures):
         remedy = _SEE
         if node.proxy:
@@ -452,6 +467,8 @@ async def _enrol(
         if isinstance(answer, Welcome):
             return answer, [each for each in answers if isinstance(each, Introduction)], own_host
         reason = answer.reason if isinstance(answer, Refusal) else Reason.MALFORMED
+        if reason is Reason.UNAVAILABLE:
+            raise _NotNowError(f"{address}: the head cannot reach its mirror, or was replaced")
         raise (RefusedError if reason is Reason.NOT_ISSUER else _TokenRefusedError)(_REFUSALS[reason])
     raise AssertionError("unreachable")
 

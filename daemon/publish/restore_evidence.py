@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from ...protocol.gossip.membership import said_at_s, verify_membership
+from ...protocol.gossip.membership import Member, said_at_s, verify_membership
 from ...protocol.ids import short
 from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord
 from ...storage.errors import StorageError
@@ -41,6 +41,8 @@ class RestoreEvidence:
         self._marker = driver.identity.keys.with_name(RESTORED)
         self._started_s, self._started_at = time.monotonic(), time.time()
         self._backup = restore_guard.Backup.of(driver.catalog) or restore_guard.Backup(0, {})
+        self._restored_at = driver.term.stored.term / 1e6 or self._started_at
+        self._members: dict[bytes, Member] = {}
         self._heard: dict[bytes, NodeRecord] = {}
         self._has_member = self._has_survivor = False
         is_restored = driver.identity.publisher_key is not None and self._marker.exists()
@@ -82,7 +84,7 @@ class RestoreEvidence:
         is_early, followed = waited_s < restore_guard.WAIT_S, swarm.downloader.planner.following
         self._listen()
         absent = self._absent()
-        has_peers = self._has_survivor or (self._has_member and not absent)
+        has_peers = self._has_survivor or (self._has_member and not absent and not self._unknown())
         if (unread := swarm.downloader.mirror_fallback.unread()) and (is_early or not has_peers):
             return f"its mirror may hold later versions ({unread})"
         if any(map(swarm.is_receiving_history, followed)) or (is_early and any(map(gossip.lacks_records, followed))):
@@ -99,6 +101,8 @@ class RestoreEvidence:
             return "other nodes may still connect" if is_early and not is_complete else ""
         if not self._has_member:
             return "it has reached no node from before the restore"
+        if not absent:
+            return f"its peers have restarted and may lag, and {self._unknown()} of the backup's nodes may be missing"
         names = ", ".join(f"{short(node)} at {each.site}" for node, each in sorted(absent.items())[:_NAMED])
         return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more ({names})"
 
@@ -106,24 +110,34 @@ class RestoreEvidence:
         """Note the peers that have passed on what they know."""
         for peer in self._swarm.connected():
             record = peer.record
-            if record is None or record is self._heard.get(peer.node):
+            if record is None or record is self._heard.get(peer.node) or peer.node not in self._gossip.nodes:
                 continue
+            is_member = self._was_member(peer.node, record)
             if time.monotonic() - peer.since_s >= restore_guard.SYNC_S and all(map(self._has_header, record.all_heads)):
                 self._heard[peer.node] = record
-                is_member = self._was_member(peer.node, record)
                 self._has_member |= is_member
                 if record.revision >= COUNTING_REVISION and self._driver.identity.issuing:
                     self._has_survivor |= self._swarm.node in record.survived
                 else:  # earlier releases do not say whom they have met
-                    self._has_survivor |= is_member and record.started_ms < 1000 * self._started_at
+                    self._has_survivor |= is_member and record.started_ms < 1000 * self._restored_at
 
     def _was_member(self, node: bytes, record: NodeRecord) -> bool:
-        """Whether a node has or made a version, which it cannot owe to this home, or is older than the backup."""
+        """Whether a node is older than the backup, or older than the restore and has or made a version."""
         if record.all_heads or node in self._gossip.publishers():
-            return True
-        member = verify_membership(record.membership, self._gossip.members.ca_key)
+            return self._issued_at(node) < self._restored_at
         # An issuing key that is about to end shortens its memberships, which then look older.
-        return member.issuer is None and member.not_after - NODE_VALIDITY.total_seconds() < self._backup.made_at
+        return self._issued_at(node) < self._backup.made_at and self._members[node].issuer is None
+
+    def _issued_at(self, node: bytes) -> float:
+        """Return the Unix time of the first membership seen of a node. A renewal must not make it look new."""
+        if node not in self._members:
+            self._members[node] = verify_membership(self._gossip.nodes[node].membership, self._gossip.members.ca_key)
+        return self._members[node].not_after - NODE_VALIDITY.total_seconds()
+
+    def _unknown(self) -> int:
+        """Return how many of the backup's nodes are not among the known ones. It holds only their number."""
+        others = self._gossip.nodes.keys() - {self._swarm.node}
+        return max(self._backup.peers - sum(self._issued_at(node) <= self._backup.made_at for node in others), 0)
 
     def _absent(self) -> dict[bytes, NodeRecord]:
         """Return the nodes that may know more than the backup, and have not been heard, directly or through others."""
@@ -131,7 +145,6 @@ class RestoreEvidence:
             node: each
             for node, each in self._gossip.nodes.items()
             if not (node == self._swarm.node or node in self._heard or each.unlisted)
-            and (self._backup.made_at if each.stopped else 0) <= said_at_s(each)
             and (said_at_s(each) < self._started_at + _SKEW_S or node in self._gossip.connected)
         }
 

@@ -141,6 +141,7 @@ class Reason(IntEnum):
     EXPIRED = 3
     USED = 4
     REVOKED = 5
+    UNAVAILABLE = 6
 
 
 class Authority(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=0):

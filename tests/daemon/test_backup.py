@@ -12,9 +12,10 @@ from support.checkpoints import model, write
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import RESTORED, Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.errors import BadInputError, Exit, HomeError, RefusedError
+from patchswarm.daemon.errors import BadInputError, Exit, HomeError
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.daemon.publish import restore_guard
 
@@ -50,6 +51,7 @@ def test_a_head_restored_at_another_address_carries_on(own_fleet):
 
 async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(head, member, root, monkeypatch):
     monkeypatch.setattr(restore_guard, "WAIT_S", 0)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 0)
     await until(lambda: member.driver.node in read_gossip(head.identity, head.home).nodes)
     (root / "backup").write_bytes(backup.create(head.home))
     await member.stop()
@@ -57,7 +59,7 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
     home, checkpoint = Home.at(root / "new"), write(root / "1", model(1))
     backup.restore(root / "backup", home, {})
     async with Single(home, Config.load(home)).running() as restored:
-        with pytest.raises(RefusedError, match="restored from a backup"):
+        with pytest.raises(UnavailableError, match="restored from a backup"):
             await restored.publish("qwen", checkpoint)
         (home.root / RESTORED).unlink()
         assert (await restored.publish("qwen", checkpoint)).slot.version == 1

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from support.socket_ranks import LAYOUT, Ranks, steps
 
 from patchswarm.daemon.admin import backup
+from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError
@@ -65,12 +66,15 @@ class Loss:
     async def revoke(self, head):
         await head.driver.accept(ObjectKind.REVOCATION, sign(Revocation(bytes(32), 1_800_000_000, b""), self.ca_key))
 
+    async def new_host(self, head):
+        home, token = Home.at(self.root / "new"), enrollment.invite(self.home, head.identity, head.config, ttl_s=60)
+        return Single(home, (await enrollment.join(token, home, site="b", listen="")).config)
+
     async def check_new_host(self, head, version, steps):
         """Enroll a host without a mirror setting, and start it once the head has gone."""
-        home, token = Home.at(self.root / "new"), enrollment.invite(self.home, head.identity, head.config, ttl_s=60)
-        joined = await enrollment.join(token, home, site="b", listen="")
+        host = await self.new_host(head)
         await head.stop()
-        async with Single(home, joined.config).running() as host:
+        async with host.running():
             slot = await host.committed(STREAM, version)
             assert (slot.version, whole(self.root, steps, slot)) == (version, True)
 
@@ -188,9 +192,9 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
         path.write_bytes(intact[:-1])
     else:
         place.folder.rename(root / "away")
-    async with loss.restored() as head, Single(*a_member(root, *loss.head, place)).running():
+    async with loss.restored() as head, (await loss.new_host(head)).running():
         await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
-        with pytest.raises(RefusedError, match=cause):
+        with pytest.raises(UnavailableError, match=cause):
             await published(head, root, 1)
         if cause == "is damaged":
             path.write_bytes(intact)

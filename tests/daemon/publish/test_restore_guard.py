@@ -1,12 +1,16 @@
 """A head that was restored from an old backup learns what happened since, or says that it could not."""
 
 import asyncio
+import time
 
 import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model
 
+from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.net.driver import SwarmDriver
+from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.publish import restore_guard
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.scheduler.chunk_picker import Requester
@@ -14,8 +18,67 @@ from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
 
+@pytest.fixture
+def impatient(monkeypatch):
+    for name, seconds in ("SYNC_S", 0.1), ("WAIT_S", 0), ("_SLACK_S", 0.4):
+        monkeypatch.setattr(restore_guard, name, seconds)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
+    async def refuses(reason, *calls):
+        await cluster.until(lambda: reason in cluster.problems())
+        for call in calls:
+            with pytest.raises(UnavailableError, match=reason):
+                await call
+
+    async with Cluster(root) as cluster:
+        await cluster.join("lagging")
+        await cluster.served("lagging", (await cluster.publish(model(1))).version)
+        await cluster.stop("lagging")
+        await cluster.join("current")  # of which only the backup knows
+        await cluster.served("current", 1)
+        await cluster.head.driver.persist()
+        file = await cluster.backup()
+        await cluster.head.publish("other", cluster.folder(model(2)))
+        await cluster.served("current", (await cluster.publish(model(1, 1))).version)
+        await cluster.stop("current")
+        await cluster.restore(file)
+
+        head, cluster.homes["new"] = cluster.head, Home.at(root / "new")
+        await cluster.until(lambda: time.time() > file.stat().st_mtime + 1.1)  # certificates count whole seconds
+        token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+        await enrollment.join(token, cluster.homes["new"], site="b", listen="")
+        await cluster.start("new")
+        await cluster.until(lambda: head.node._evidence._heard)
+        await cluster.restore(file)  # to have outlived a head that knew nothing is no evidence either
+        await cluster.until(lambda: cluster.head.node._evidence._heard)
+        await refuses(
+            "no node from before the restore",
+            cluster.publish(model(1, 2)),
+            cluster.publish_sharded(model(1, 2), names=("head",)),
+            asyncio.to_thread(cluster.client().rollback, STREAM, 1),
+        )
+        assert cluster.head.node.service.lifecycle.cluster_streams().catching_up, "which is what `watch` waits for"
+        assert not cluster.head.driver.swarm.gossip.beacons
+
+        await cluster.start("lagging")
+        await cluster.served("new", 1)
+        await refuses("may lag", cluster.publish(model(1, 2)))
+        await cluster.start("current")
+        await cluster.until(lambda: not cluster.head.driver.swarm.unconfirmed())
+        for name in list(cluster.nodes):
+            await cluster.stop(name)
+        await cluster.start("head")
+        assert not cluster.head.driver.swarm.unconfirmed(), "the evidence outlasts a restart"
+        for stream, version in (STREAM, 3), ("other", 2):
+            async with cluster.head.node.publisher.reserve(stream) as reserved:
+                assert reserved.version == version
+
+
 @pytest.mark.extended
-async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
+@pytest.mark.usefixtures("impatient")
+async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
     async with Cluster(root) as cluster:
         await cluster.join("lagging")
         await cluster.join("current")
@@ -28,6 +91,8 @@ async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_n
         await cluster.stop("current")
         await cluster.restore(file)
         await cluster.start("lagging")
+        await cluster.until(lambda: "may lag" in cluster.problems())
+        assert (await cluster.command("head", "publisher", "confirm")).exit_code == 0
         assert (await cluster.publish(model(1, 2))).version == 2
 
         await cluster.start("current")
@@ -41,6 +106,7 @@ async def test_a_head_that_first_meets_a_lagging_host_names_its_backup_and_the_n
 
 
 async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root, monkeypatch):
+    monkeypatch.setattr(restore_guard, "WAIT_S", 1.0)
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
     async with Cluster(root) as cluster:
         await cluster.join("host")

@@ -276,7 +276,7 @@ def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
         assert reason in refused.stderr.splitlines()[-1]
 
 
-def test_a_job_passes_over_an_expired_home_and_deletes_those_that_nothing_needs(fleet):
+def test_a_job_passes_over_a_damaged_home_and_deletes_those_that_nothing_needs(fleet):
     folder = fleet.root / "homes"
     for name, job in [("a-0", ""), ("stranded-0", "killed"), ("recent-0", ""), ("busy-0", "")]:
         (folder / f"train-{name}").mkdir(mode=0o700, parents=True)
@@ -287,6 +287,8 @@ def test_a_job_passes_over_an_expired_home_and_deletes_those_that_nothing_needs(
     assert _is_usable(home)
     issuing, key = Identity.load(Home.at(fleet.head.home)).issuing, Identity.load(home).node_public_key
     write_membership(home.keys, *issuing.issue(key, dt.datetime.now(dt.UTC), dt.timedelta(0)))
+    assert _is_usable(home), "it can rejoin"
+    (home.keys / "node.key").unlink()
     with Home.at(folder / "train-busy-0").lock(), seat_in(folder, "train-a", "job", _is_usable) as seat:
         assert seat.home.root.name == "train-a-1"
     assert {path.name for path in folder.glob("*/")} == {"train-stranded-0", "train-recent-0", "train-busy-0"}

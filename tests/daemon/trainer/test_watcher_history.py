@@ -15,8 +15,6 @@ from support.released import FIRST, SECOND, released_command
 from support.slime_fleet import Trainer
 from support.streams import model, read_tree
 
-from patchswarm.daemon.publish import restore_guard
-
 
 @pytest.fixture
 async def cluster(root):
@@ -42,10 +40,10 @@ async def backup_by(release, cluster):
     return file
 
 
-async def test_a_backup_holds_the_state_of_a_watcher(cluster, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 0)
+async def test_a_backup_holds_the_state_of_a_watcher(cluster):
     await watched(cluster, 1, 2, 3)
     await cluster.restore(await cluster.backup())
+    await cluster.command("head", "publisher", "confirm")
     assert await watched(cluster, 4) == [("published", "step_4")]
     assert cluster.labels() == ["step_1", "step_2", "step_3", "step_4"]
 

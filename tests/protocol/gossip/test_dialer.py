@@ -176,3 +176,20 @@ def test_a_node_whose_address_another_claims_is_dialled_all_the_same(order):
     nodes = {ME: record("me:1"), LOW: record("low:1"), HIGH: record("low:1")}
     dialer = Dialer([], random.Random(1))
     assert dialer.due(nodes, ME, dict.fromkeys(order).keys(), {HIGH}, 0.0) == ["low:1"]
+
+
+def test_a_sought_address_is_dialled_often_and_first_until_the_search_ends():
+    scene = Scene("head:1", nodes={digest(b"%d" % number): record(f"host{number}:1") for number in range(200)})
+    scene.connected = set(list(scene.nodes)[:ENOUGH])
+    for _ in range(10):
+        scene.dialer.failed("head:1", scene.now_s)
+    scene.dialer.seek(["head:1"], 2.0, scene.now_s)
+    for _ in range(3):
+        assert "head:1" not in scene.due(0.9)
+        assert scene.due(1.2)[0] == "head:1"
+        scene.dialer.failed("head:1", scene.now_s)
+    scene.dialer.seek([], 2.0, scene.now_s)
+    assert "head:1" not in scene.due(60)
+    scene.dialer.needs_seeds = True
+    scene.connected = set(scene.nodes)
+    assert scene.due() == ["head:1"]
