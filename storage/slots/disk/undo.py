@@ -117,7 +117,7 @@ class UndoLog:
             journal.append_undo(_OLD_VALUES + head, *rest)
             if self.durable and journal.path not in self._synced:
                 self._journal.sync()  # it names the overflow file
-                sync_folder(self._files, journal.path.parent)
+                sync_folder(self._files, self._directory)
                 self._synced.add(journal.path)
         if self.durable:
             journal.sync()
