@@ -35,6 +35,8 @@ from ..pki.issuers import proof_of
 _SERIAL: Final = "node serial"
 GRANTS: Final = "control grants"
 """The catalog's key for the concatenated IDs in the record's `controllers`."""
+VOUCHES: Final = "vouches"
+"""The catalog's key for the witnesses and results behind the record's `vouches`."""
 DELETED_PARTS: Final = "deleted parts"
 """The catalog's key for the lasting entries of `OwnRecord.given_up`."""
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS

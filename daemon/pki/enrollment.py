@@ -49,7 +49,6 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import Signable, object_digest, peek, sign, verify
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
-from ..client.errors import UnavailableError
 from ..config import schema as configuration
 from ..config.home import Home
 from ..config.proxy import Proxy, environment_variable
@@ -227,7 +226,7 @@ async def _answer(issuer: Issuer, request: JoinMessage, challenge: bytes) -> Wel
     try:
         async with issuer.cluster.admitting(request.invite):
             answer = await asyncio.to_thread(issuer.answer, request, challenge)
-    except (UnavailableError, UnreachableError) as error:
+    except UnreachableError as error:
         _log.warning("cannot enroll a node now", reason=str(error))
         return Refusal(Reason.UNAVAILABLE)
     if isinstance(answer, Welcome):

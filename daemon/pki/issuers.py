@@ -105,7 +105,7 @@ class ClusterView:
 
     @contextlib.asynccontextmanager
     async def admitting(self, invite: bytes) -> AsyncIterator[None]:
-        """Enclose the redemption of an invite. If this raises UnavailableError, the node must get no certificate.
+        """Enclose the redemption of an invite. If this raises UnreachableError, the node must get no certificate.
 
         Only an invite's last use waits for the mirror. Gossip tells a replacement of the others.
         """

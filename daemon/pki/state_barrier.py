@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from ..client.errors import UnavailableError
+from ..errors import UnreachableError
 
 WAIT_S: Final = 4.0
 """An enrollment may wait twice within its own limit of 10 s."""
@@ -43,7 +43,7 @@ class StateBarrier:
         return self.backup_invites is not None and self.is_mirrored()
 
     async def read(self) -> None:
-        """Wait while the state `is_unread`. Raises UnavailableError."""
+        """Wait while the state `is_unread`. Raises UnreachableError."""
         what = "this head was restored from a backup, and has not read its later state from the mirror"
         await self._wait(lambda: not self.is_unread, what, "try again when the mirror works")
 
@@ -52,13 +52,13 @@ class StateBarrier:
         try:
             if self.is_required() or not self.error:
                 await self.read()
-        except UnavailableError:
+        except UnreachableError:
             if self.is_required():
                 raise
             self.error = self.error or _SILENT
 
     async def save(self, what: str = "the change") -> None:
-        """Have the home's state written now, and wait for that if it `is_required`. Raises UnavailableError."""
+        """Have the home's state written now, and wait for that if it `is_required`. Raises UnreachableError."""
         self.changes = wanted = self.changes + 1
         self.changed.set()
         await self._wait(
@@ -86,4 +86,4 @@ class StateBarrier:
                 while not is_done():
                     await self._progress.wait()
         except TimeoutError:
-            raise UnavailableError(f"{what} ({self.error or _SILENT})", remedy=remedy) from None
+            raise UnreachableError(f"{what} ({self.error or _SILENT})", remedy=remedy) from None

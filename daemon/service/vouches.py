@@ -22,11 +22,10 @@ from ...storage.errors import StorageError
 from ..client.errors import ForbiddenError, InvalidRequestError
 from ..client.fleet import Vouches
 from ..net.driver import SwarmDriver
+from ..net.node_record import VOUCHES
 from ..pki.issuers import invite_key_id, invite_of, is_issuer
 
 _log: Final = structlog.get_logger(__name__)
-VOUCHES: Final = "vouches"
-"""The catalog's key for the witnesses and their results."""
 MAX_WITNESSES: Final = 256
 
 

@@ -1,6 +1,8 @@
 """A restored head publishes, invites and enrolls; a bad backup changes nothing."""
 
+import datetime as dt
 import io
+import os
 import shutil
 import tarfile
 
@@ -10,14 +12,17 @@ from daemon.single import Single, until
 from local_fleet import Node, free_port
 from support.checkpoints import model, write
 
-from patchswarm.daemon.admin import backup
+from patchswarm.daemon.admin import backup, relocation
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import RESTORED, Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, Exit, HomeError
+from patchswarm.daemon.pki import identity
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.daemon.publish import restore_guard
+from patchswarm.protocol.wire.messages import ObjectKind
 
 
 @pytest.mark.extended
@@ -65,15 +70,71 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
         assert (await restored.publish("qwen", checkpoint)).slot.version == 1
 
 
-async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lacks_them(head, root):
-    await head.publish("qwen", write(root / "1", model(1)))
-    (root / "backup").write_bytes(backup.create(head.home))
+@pytest.mark.parametrize("small", [False, True])
+async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lacks_them(head, root, small):
+    for version in (1, 2):
+        await head.publish("qwen", write(root / str(version), model(version)))
+    (root / "backup").write_bytes(backup.create(head.home, small=small))
     await head.stop()
     backup.restore(root / "backup", home := Home.at(root / "new"), {})
+    manifests = read_gossip(head.identity, home, ObjectKind.HEADER, ObjectKind.MANIFEST).manifests
+    assert {each.version for each in manifests.values()} == ({2} if small else {1, 2})
     async with Single(home, Config.load(home)).running() as restored:
         problems = "".join(restored.node.service.node().problems)
         assert "stolen" not in problems
         assert "publish it again" in problems
+
+
+def test_a_restore_that_is_killed_at_any_write_can_be_repeated(root, monkeypatch):
+    head, home, left, replace = make_head(root / "head"), Home.at(root / "new"), [], os.replace
+    (head.home.root / "watch").mkdir()
+    (head.home.root / "watch/qwen.json").write_text("{}")
+    (root / "backup").write_bytes(backup.create(head.home))
+
+    def copying(*paths):
+        left.append(shutil.copytree(home.root, root / str(len(left))))
+        replace(*paths)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", copying)
+        backup.ensure_restored(root / "backup", home, {})
+    assert (left[-1] / "catalog.sqlite").exists()
+    for killed in left:
+        assert "restored in" in backup.ensure_restored(root / "backup", Home.at(killed), {})
+        assert {path.name for path in killed.rglob("[!.]*")} == {path.name for path in home.root.rglob("[!.]*")}
+
+
+def test_an_old_backup_in_a_secret_restores_once_and_never_starts_another_node(root):
+    old, home, secret, now = Home.at(root / "old"), Home.at(root / "new"), root / "secret", dt.datetime.now(dt.UTC)
+    identity.init(old, site="a", listen="127.0.0.1:7340", now=now - dt.timedelta(days=500))
+    (root / "..data").write_bytes(backup.create(old))
+    secret.symlink_to("..data")
+    backup.ensure_restored(secret, home, {})
+    assert identity.Identity.load(home).not_after > now
+    assert not backup.ensure_restored(secret, home, {"node": {"advertise": ("localhost:1",)}})
+    assert Config.load(home).node.addresses == ("localhost:1",)
+    with pytest.raises(HomeError, match="another node"):
+        backup.ensure_restored(secret, make_head(root / "other").home, {})
+    secret.write_bytes(b"torn")
+    assert "damaged" in backup.ensure_restored(secret, home, {})
+    secret.unlink()
+    assert not backup.ensure_restored(secret, home, {})
+
+
+@pytest.mark.parametrize(
+    ("listen", "advertise", "changes"),
+    [
+        ("old:1", (), {"listen": "new:1"}),
+        ("old:1", ("old:2",), {"listen": "new:1", "advertise": ("new:2",)}),
+        ("old:1", ("name:1",), {"listen": "new:1"}),
+        ("0.0.0.0:1", ("old:2",), {"advertise": ("old:2", "new:1")}),
+        ("0.0.0.0:1", ("name:1",), {}),
+        ("new:1", (), {}),
+    ],
+)
+def test_another_machines_address_gives_way_to_this_ones(monkeypatch, listen, advertise, changes):
+    monkeypatch.setattr(relocation, "address_here", lambda host: host.replace("old", "new"))
+    assert relocation.relocated(schema.Node(listen=listen, advertise=advertise)) == changes
 
 
 def archive_of(*names):

@@ -87,6 +87,7 @@ SHELL = {
     "docs/reference/operations.md": {
         "sudo sysctl": Read("changes the host's kernel"),
         "run()": _PODMAN,
+        "patchswarm init": _CLUSTER,
         "kubectl apply": _CLUSTER,
     },
     "docs/reference/frameworks.md": {
@@ -136,7 +137,7 @@ SHELL = {
     "docs/operations.md": {
         "install -d": Run(),
         "patchswarm backup": Run(),
-        "patchswarm restore": Run(),
+        "patchswarm daemon --restore": Run(),
         "patchswarm publisher adopt": Run("rollout"),
         "patchswarm publisher rotate": Run("rollout"),
         "patchswarm revoke": Run("rollout"),

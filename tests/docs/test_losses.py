@@ -87,7 +87,7 @@ def test_a_fleet_comes_back_from_what_the_page_says_it_comes_back_from(root):
         second = tale.publish("head", 2)
         assert tale.has("rollout", 2, second)
         tale.lose("head")
-        tale.tell("patchswarm restore")
+        tale.tell("patchswarm daemon --restore")
         assert tale.has("head", 2, second)
         third = tale.publish("head", 3)
         assert tale.has("rollout", 3, third)

@@ -168,6 +168,24 @@ def test_ports_and_users_are_those_of_the_image():
     assert all(pod["securityContext"]["runAsUser"] == int(user) for pod in pods())
 
 
+@pytest.mark.parametrize("name", ["head.yaml", "replaceable/head.yaml", "replaceable/routers.yaml"])
+def test_a_head_restores_from_its_secret_and_a_router_joins_with_one(name):
+    documents = list(yaml.safe_load_all((ROOT / "scripts/deploy/k8s" / name).read_text()))
+    for document in documents:
+        kubernetes_validate.validate(document, VERSIONS[0], strict=True)
+    pod = documents[1]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert container["securityContext"] == daemons()[0]["securityContext"]
+    command, *words = (word.replace("$(POD)", "pod-0") for word in container["args"])
+    given = main.commands[command].make_context(command, words).params
+    if command == "daemon":
+        (mount,) = (each for each in container["volumeMounts"] if each["mountPath"] == str(given["restore"].parent))
+        assert any(each["name"] == mount["name"] and "secret" in each for each in pod["volumes"])
+    else:
+        (option,) = (each for each in main.commands[command].params if each.name == "token")
+        assert container["env"][-1]["name"] == option.envvar
+
+
 # -- serve and route ------------------------------------------------------------------------------------------
 
 

@@ -16,10 +16,9 @@ from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import object_digest
 from ....storage.catalog.database import Catalog
 from ...config.home import Home
-from ...net.node_record import GRANTS
+from ...net.node_record import GRANTS, VOUCHES
 from ...pki import invites
 from ...pki.known_peers import store_peers, stored_peers
-from ...service.vouches import VOUCHES
 from ...sharded.job_order import JobOrder
 from .format import Stamp, State
 from .pins import PINS

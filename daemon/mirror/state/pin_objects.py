@@ -53,7 +53,9 @@ class PinObjects:
         blocks = (size - _OVERHEAD_BYTES for part, size in sizes.items() if part.isdigit())
         return _TABLES in sizes and sum(blocks) == self._pin.size_bytes
 
-    async def upload(self, local: Checkout, sizes: Mapping[str, int]) -> None:
+    async def upload(
+        self, local: Checkout, sizes: Mapping[str, int], throttle: Callable[[int], Awaitable[None]]
+    ) -> None:
         """Upload what `sizes` lacks. Each block is verified first."""
         blocks = block_table(local.layout).tolist()
 
@@ -67,6 +69,7 @@ class PinObjects:
             return self._seal(str(number), data)
 
         async def put(number: int) -> None:
+            await throttle(blocks[number][2])
             await self._bucket.put(f"{self._path}{number}", await asyncio.to_thread(read, number))
 
         await _each(put, (at for at, block in enumerate(blocks) if sizes.get(str(at)) != block[2] + _OVERHEAD_BYTES))

@@ -20,8 +20,7 @@ from ....protocol.backoff import doubled
 from ....storage.errors import StorageError
 from ....storage.pins import Checkout, PinStore, VersionId
 from ....storage.space import Space
-from ...client.errors import UnavailableError
-from ...errors import DaemonError
+from ...errors import DaemonError, UnreachableError
 from ...errors.bucket import BucketError
 from ...net.driver import SwarmDriver
 from ...runtime.threads import finish
@@ -66,7 +65,7 @@ class PinMirror:
         ]
 
     async def add(self, pin: VersionId) -> None:
-        """Have a pin of this home uploaded, and with `mirror.fence`, wait for that. Raises UnavailableError."""
+        """Have a pin of this home uploaded, and with `mirror.fence`, wait for that. Raises UnreachableError."""
         self._whole.discard(pin)
         self._errors = {each: cause for each, cause in self._errors.items() if each not in (pin, None)}
         self._due.set()
@@ -76,9 +75,9 @@ class PinMirror:
                 async with asyncio.timeout(TURN_S):
                     await self._progress.wait()
             if not self._store.has(pin):
-                raise UnavailableError(f"version {pin.version} of {pin.stream} was unpinned meanwhile", remedy="")
+                raise UnreachableError(f"version {pin.version} of {pin.stream} was unpinned meanwhile", remedy="")
             if cause := self._cause(pin) if self._bucket else "the mirror is not in use":
-                raise UnavailableError(
+                raise UnreachableError(
                     f"version {pin.version} of {pin.stream} is pinned on this head, but a replacement would lose it "
                     f"({cause})",
                     remedy="the daemon keeps trying; pin it again to wait for the upload",
@@ -129,7 +128,8 @@ class PinMirror:
             objects, sizes = PinObjects(bucket, self._folder, pin, key), listed[prefix_of(key)]
             try:
                 if self._store.has(pin):
-                    await objects.upload(await asyncio.to_thread(self._store.describe, pin), sizes)
+                    local = await asyncio.to_thread(self._store.describe, pin)
+                    await objects.upload(local, sizes, self._driver.peers.chunk_io.throttle_upload)
                 elif not objects.is_whole(sizes):
                     raise BucketError(
                         "neither this head nor the mirror has all of it", remedy="pin it again, or unpin it"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from ....protocol.backoff import doubled
 from ....protocol.errors import ProtocolError
 from ....protocol.wire.messages import ObjectKind
 from ....storage.catalog.database import Catalog
@@ -37,7 +38,7 @@ _log: Final = structlog.get_logger(__name__)
 
 POLL_S: Final = 5.0
 """The delay for changes of which nothing tells the writer, such as a new peer or another issuer's revocation."""
-RETRY_S: Final = 1.0
+RETRY_S: Final = 0.25
 
 
 class _DamagedError(BucketError):
@@ -89,17 +90,18 @@ class StateWriter:
 
     async def run(self) -> None:
         """Write until cancelled."""
-        barrier = self._barrier
+        barrier, failures = self._barrier, 0
         while True:
             barrier.changed.clear()
             try:
                 await self.write()
+                failures = 0
             except (DaemonError, StorageError, OSError) as error:
                 if not barrier.error:
                     _log.warning("could not mirror the head's state; will retry", reason=str(error))
-                barrier.error = str(error)
+                barrier.error, failures = str(error), failures + 1
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_S if barrier.error else POLL_S):
+                async with asyncio.timeout(doubled(RETRY_S, failures - 1, POLL_S) if failures else POLL_S):
                     await barrier.changed.wait()
 
     async def write(self) -> None:
@@ -129,12 +131,10 @@ class StateWriter:
             found = None
         if found:
             self._see(found[0])
-        async with barrier.lock:
-            try:
-                if found:
+            async with barrier.lock:
+                try:
                     await finish(asyncio.to_thread(merge, self._home, catalog, *found))
-            finally:
-                if found:
+                finally:  # a merge that is cancelled still completes
                     driver.learn((ObjectKind.REVOCATION, each) for each in found[1].revocations)
                     for reload in barrier.reloads:
                         reload()

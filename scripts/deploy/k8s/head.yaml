@@ -19,7 +19,7 @@ metadata:
   labels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: head}
 spec:
   serviceName: patchswarm-head
-  replicas: 1 # never more: a second head with this home is a copied home, and says so
+  replicas: 1 # a second pod would replace the first, or begin another cluster
   selector:
     matchLabels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: head}
   template:
@@ -53,9 +53,9 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /host/socket}
             - {name: slots, mountPath: /host/slots}
-        - name: init # keeps an existing home
+        - name: init # keeps an existing home, and leaves an empty one to the backup if there is one
           image: patchswarm:0.4.0
-          command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || patchswarm init']
+          command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || test -e /backup/head.tar.gz || patchswarm init']
           env: &environment
             - {name: PATCHSWARM_INIT_SITE, value: us-east/provider-a}
             - {name: PATCHSWARM_INIT_LISTEN, value: "0.0.0.0:7340"}
@@ -77,9 +77,11 @@ spec:
             - {name: socket, mountPath: /run/patchswarm}
             - {name: scratch, mountPath: /tmp}
             - {name: checkpoints, mountPath: /checkpoints, readOnly: true}
+            - {name: backup, mountPath: /backup, readOnly: true}
       containers:
         - name: daemon
           image: patchswarm:0.4.0
+          args: [daemon, --restore=/backup/head.tar.gz]
           env: *environment
           envFrom:
             - secretRef: {name: patchswarm-mirror, optional: true} # credentials of a mirror, if there is one
@@ -105,6 +107,7 @@ spec:
       volumes:
         - {name: cache, emptyDir: {}}
         - {name: scratch, emptyDir: {}}
+        - {name: backup, secret: {secretName: patchswarm-backup, optional: true}}
         # The trainer's pod mounts these two under the same paths; see trainer.yaml.
         - name: slots
           hostPath: {path: /dev/shm/patchswarm-head, type: DirectoryOrCreate}

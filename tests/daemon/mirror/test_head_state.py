@@ -139,7 +139,7 @@ async def test_a_backup_that_is_younger_than_the_mirror_keeps_its_withdrawal(hea
         await head.driver.set_grants((bytes(32),))
         await head.driver.state_barrier.save()
         with heads.outage():
-            with pytest.raises(UnavailableError, match="replacement would forget"):
+            with pytest.raises(UnreachableError, match="replacement would forget"):
                 await head.node.service.hosts.set_controller(bytes(32).hex(), granted=False)
             await head.stop()
     heads.back_up()
@@ -162,7 +162,7 @@ async def test_an_outage_of_the_store_is_told_and_costs_no_token(heads, capsys):
             await asyncio.to_thread(mirror_change, heads.home)
             assert "would forget" in capsys.readouterr().err
             for _ in range(2):
-                with pytest.raises(UnavailableError, match="order of the jobs"):
+                with pytest.raises(UnreachableError, match="order of the jobs"):
                     await job_number(head, "a")
             head.node.reconfigure(replace(head.config, mirror=replace(head.config.mirror, fence=False)))
             assert await job_number(head, "a") == 1
@@ -214,7 +214,7 @@ async def test_a_replaced_head_that_writes_late_changes_and_confirms_nothing(hea
                 await heads.join(token)
             resume.set()
             await until(old._task.done)
-    assert saving.cancel() or isinstance(saving.exception(), UnavailableError)
+    assert saving.cancel() or isinstance(saving.exception(), UnreachableError)
     async with heads.restore().running():
         with pytest.raises(RefusedError, match="used already"):
             await heads.join(token)
@@ -233,7 +233,7 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         await history.pin(STREAM, await published(head, root, 0))
         kept = objects()
         await mirrored_up_to(head, await published(head, root, 1))
-        with heads.outage(), pytest.raises(UnavailableError, match="replacement would lose"):
+        with heads.outage(), pytest.raises(UnreachableError, match="replacement would lose"):
             await history.pin(STREAM, 2)
         await history.pin(STREAM, 2)
         await history.unpin(STREAM, 2)
