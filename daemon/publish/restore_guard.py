@@ -113,7 +113,8 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
         if (replica.slots.prefers_one or has_base) and replica.slots.mark.saved and not replica.slots.slots():
             await _download_parent(driver, replica, for_absent_hosts=True)  # as after a reboot
         elif Backup.of(catalog) is not None:
-            is_mirrored = bool(driver.term.number and swarm.downloader.planner.mirrored.get(stream))
+            is_unread = driver.fence.is_on and swarm.downloader.mirror_fallback.unread()
+            is_mirrored = bool(driver.term.number and (is_unread or swarm.downloader.planner.mirrored.get(stream)))
             await _download_parent(driver, replica, for_absent_hosts=is_mirrored)  # the hosts may not have dialed yet
     elif await asyncio.to_thread(Files().free_bytes, replica.slots.directory.parent) >= _COPIES * latest.size:
         driver.set_seeding(stream, seeding=False)

@@ -124,10 +124,14 @@ def seaweedfs(scratch: Path) -> Iterator[str]:
         "s3.config": scratch / "s3.json",
     }
     command = [program, "-logtostderr", "server", "-s3", *(f"-{name}={value}" for name, value in options.items())]
-    with _running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
-        url = f"http://127.0.0.1:{ports['s3.port']}"
-        urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()
-        yield url
+    try:
+        with _running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
+            url = f"http://127.0.0.1:{ports['s3.port']}"
+            urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()
+            yield url
+    finally:
+        for name, port in ports.items():  # no option moves these
+            Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
 
 
 @contextlib.contextmanager

@@ -74,6 +74,7 @@ class Homes:
 def homes(root, place, monkeypatch):
     monkeypatch.setattr(restore_guard, "WAIT_S", 0.2)
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", 30.0)
     with contextlib.ExitStack() as stack:
         yield Homes(root, place.write, stack)
 
@@ -109,6 +110,7 @@ async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(hom
 
 @pytest.mark.extended
 async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
+    monkeypatch.setattr(claims, "TIMEOUT_S", 60.0)  # a new server makes no volume for 10 s
     with seaweedfs(root / "weed") as endpoint, serving(front := S3Front(endpoint)) as url:
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         homes.mirror = Mirror(f"s3://{S3_BUCKET}/fleet", 0.1, fence=True)
@@ -140,7 +142,7 @@ async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(hom
     with monkeypatch.context() as patched:
         patched.setattr(Bucket, "swap", lose_answer)
         assert not await gets(fence, 7)
-    restarted = homes.fence(home)
+    await (restarted := homes.fence(home)).confirm()
     assert [await gets(restarted, version) for version in (6, 7, 7)] == [False, True, True]
     assert not await gets(homes.fence(homes.restored()), 7)
 
