@@ -9,6 +9,7 @@ import math
 import os
 import resource
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -63,6 +64,17 @@ def exhaustion(error: BaseException) -> str:
         return exhaustion(error.__context__) if error.__context__ else ""
     remedy = f"raise {' or '.join(limits)}" if limits else "check the free memory and vm.max_map_count"
     return f"{'cannot start a thread' if no_thread else 'out of memory'}; {remedy}"
+
+
+@contextlib.contextmanager
+def naming_limits() -> Iterator[None]:
+    """Add `exhaustion` as a note to an error that reaches the user's program, which may catch it by its type."""
+    try:
+        yield
+    except (MemoryError, OSError, RuntimeError) as error:
+        if (note := exhaustion(error)) and note not in getattr(error, "__notes__", ()):
+            error.add_note(note)
+        raise
 
 
 def affordable_threads() -> int:

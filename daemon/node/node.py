@@ -27,6 +27,7 @@ from ...protocol.wire.serialization import expect
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.sigbus import outlive_cut_files
 from ...storage.chunk_store import ChunkStore
+from ...storage.cleaners import protected
 from ...storage.errors import StorageError
 from ...storage.limits import usable_threads
 from ...storage.pins import PinStore
@@ -114,6 +115,8 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
             catalog, rebuilt = open_catalog(home.catalog, config.storage.slot_dir)
             stack.callback(catalog.close)
             slot_dir = open_slot_dir(config.storage.slot_dir, catalog)
+            if not slot_dir.path.resolve().is_relative_to(home.root.resolve()):
+                stack.enter_context(protected(slot_dir.path))
             store = ChunkStore(home.chunks)
         except (StorageError, OSError) as error:
             raise HomeError(str(error)) from None

@@ -23,7 +23,7 @@ from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError, UnreachableError
 from ..runtime import home_holder
 from .base import Repository
-from .patience import Patience
+from .patience import WaitLimit
 from .processes import Process, Processes, child_environment, describe_exit
 
 _log: Final = structlog.get_logger(__name__)
@@ -61,7 +61,7 @@ class DaemonSupervisor:
         self._stream, self._base = stream, base
         self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
         self._process: Process | None = None
-        self._has_answered, self._silence = False, Patience()
+        self._has_answered, self._silence = False, WaitLimit()
 
     def reload(self) -> None:
         """Have our own daemon read config.toml again."""

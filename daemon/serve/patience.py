@@ -24,7 +24,7 @@ class GaveUpError(DaemonError):
     exit = Exit.TIMEOUT
 
 
-class Patience:
+class WaitLimit:
     """Measures how long one wait has been obstructed without a break."""
 
     def __init__(self) -> None:

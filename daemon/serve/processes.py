@@ -14,7 +14,7 @@ from typing import IO, Final
 from ..runtime.threads import finish
 from . import keeper
 from .engine_output import Tail, find_cause
-from .patience import Patience
+from .patience import WaitLimit
 
 _POLL_S: Final = 0.1
 _FOR_SERVE_ONLY: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")
@@ -115,7 +115,7 @@ class Processes:
 
     async def _end(self, child: subprocess.Popen[bytes], process: Process) -> None:
         child.terminate()
-        patience, stuck = Patience(), "a process survives SIGKILL, as in a hung GPU driver or mount; reboot this host"
+        patience, stuck = WaitLimit(), "a process survives SIGKILL, as in a hung GPU driver or mount; reboot this host"
         while (code := await process.wait_for(1.0)) is None:
             patience.note(stuck)
         self._spared.discard(child.pid)

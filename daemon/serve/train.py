@@ -24,16 +24,18 @@ from ..client.aio_client import AsyncClient
 from ..client.daemon_address import SOCKET_NAME
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
+from ..trainer.outage import RETRY_S, outage_limit_s
 from ..trainer.retry import TRANSIENT
 from ..trainer.transport.channel import Channel, NoChannelError
 from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
 from .daemon import DaemonSupervisor
+from .patience import WaitLimit, require_member
 from .processes import Processes
 
 _log: Final = structlog.get_logger(__name__)
 
 HEAD_S: Final = 60.0
-"""How long a job that starts waits for its head."""
+"""How long the head may take to answer, and the least that a job waits for it."""
 _UNUSED_S: Final = 7 * 86400.0
 _POLL_S: Final = 0.1
 _ASK_EVERY_S: Final = 1.0
@@ -92,12 +94,21 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
                 raise HomeError(f"{folder}: belongs to another user; choose another --dir")
             files.enter_context(protected(folder))
             with (folder / "train.lock").open("a") as choosing:
-                fcntl.flock(choosing, fcntl.LOCK_EX)
+                patience = WaitLimit()
+                while not _lock(choosing, fcntl.LOCK_EX):
+                    patience.note(f"another task holds {choosing.name}")
+                    time.sleep(_POLL_S)
                 chosen = choose()
                 _delete_unused(folder)
         except OSError as error:
             raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
         yield chosen
+
+
+def join_limit_s(home: Home) -> float:
+    """Return how long joining waits for the head. A job's first attempt on a new node may have a wrong address."""
+    has_run = home.is_initialised() or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+    return max(outage_limit_s(), HEAD_S) if has_run or os.environ.get(RETRY_S) else HEAD_S
 
 
 def free_memory(home: Home) -> None:
@@ -200,20 +211,29 @@ class Training:
 
     async def _until_entered(self) -> None:
         """Wait until the daemon runs and the head has assigned the job its number. Raises the head's refusal."""
-        answers_s = time.monotonic()
+        limit_s, until_s, patience = max(outage_limit_s(), HEAD_S), None, WaitLimit()
         while not self._stopped_by:
             try:
                 return await asyncio.to_thread(lambda: Channel(self._socket, self._stream, HEAD_S).close())
-            except NoChannelError:
+            except NoChannelError as error:
                 if not self._seat.is_owner and not _is_held(self._seat.owner):
                     raise UnreachableError(
                         "the task that runs this node's daemon has ended", remedy="see its error"
                     ) from None
-                answers_s = time.monotonic()
+                if self._seat.is_owner and not self._seat.home.is_initialised():
+                    raise HomeError(f"{self._seat.home.root}: the home was deleted", remedy="start again") from None
+                if self._seat.is_owner:  # a guest ends with its owner, which may still be joining
+                    patience.note(error.detail)
                 await asyncio.sleep(_POLL_S)
-            except TRANSIENT:
-                if time.monotonic() > answers_s + HEAD_S:
+            except TRANSIENT as error:
+                patience.note("")
+                if until_s is None:
+                    until_s = time.monotonic() + limit_s
+                    _log.warning("waiting for the head", reason=error.detail, limit_s=limit_s)
+                if time.monotonic() >= until_s:
                     raise
+                async with AsyncClient(self._socket) as client:
+                    await require_member(client)
                 await asyncio.sleep(_ASK_EVERY_S)
         return None
 

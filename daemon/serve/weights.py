@@ -15,7 +15,7 @@ from ..client.schemas import Backlog, ClusterStream, StreamState, StreamStatus, 
 from ..config.units import format_size
 from ..errors import Exit
 from .other_nodes import OtherNodes
-from .patience import Patience, require_member
+from .patience import WaitLimit, require_member
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens progress bars. Their callback takes a stage's name, the bytes done and the total bytes."""
@@ -57,7 +57,7 @@ async def lease_current(
 
     Raises DaemonError if no version can come: see `patience`.
     """
-    goal, patience = _Goal(), Patience()
+    goal, patience = _Goal(), WaitLimit()
     with contextlib.ExitStack() as display:
         show = None
         while True:

@@ -22,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from ...storage.checkpoint.lost_tensors import counted, lost_data
+from ...storage.limits import naming_limits
 from ..client.client import Client
 from ..client.fleet import BarrierResult, FleetStatus, Until
 from ..client.job import as_trainer
@@ -168,6 +169,7 @@ class Publisher:
     def client(self, client: Client) -> None:
         self._patience.client = client
 
+    @naming_limits()
     def publish(
         self,
         source: Source,
@@ -220,6 +222,7 @@ class Publisher:
             return self._record(self._publish_export(described, request))
         return self._record(self._take(self._stage(described, request), request)())
 
+    @naming_limits()
     def publish_model(
         self,
         model: Any,
@@ -279,6 +282,7 @@ class Publisher:
         request = replace(request, latest=self._known())
         return self._record(self._publish_export(export(request.latest), request))
 
+    @naming_limits()
     def publish_async(
         self,
         source: Source,
@@ -304,6 +308,7 @@ class Publisher:
             snapshot = self._stage(self._plan(source, request, keep, quantize_like), request)
         return self._start(self._take(snapshot, request), label)
 
+    @naming_limits()
     def publish_model_async(
         self,
         model: Any,

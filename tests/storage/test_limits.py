@@ -44,6 +44,12 @@ def test_the_command_and_the_api_name_the_limit(rlimits):
         assert "ulimit" not in say(RuntimeError("a bug"))
 
 
+def test_a_trainers_own_error_keeps_its_type_and_names_the_limit(rlimits):
+    rlimits[resource.RLIMIT_AS] = 4 << 30
+    with pytest.raises(MemoryError, match="ulimit -v"), limits.naming_limits():
+        bytearray(1 << 60)
+
+
 LOGIN_NODE = """
 import mmap, os, resource, threading
 resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))

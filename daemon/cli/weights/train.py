@@ -85,7 +85,7 @@ def train(
     from ....protocol.wire.enrollment import TokenError, decode_token
     from ...client.job import job_name
     from ...pki.publish_right import PublishRight
-    from ...serve.train import HEAD_S, Training, free_memory, seat_in
+    from ...serve.train import Training, free_memory, join_limit_s, seat_in
     from ...telemetry import logs
     from ..cluster import joining
 
@@ -106,7 +106,7 @@ def train(
     with seat_in(folder, name, job, _is_usable) as seat:
         if seat.is_owner:
             if seat.home.is_initialised():
-                joining.refresh(seat.home, text, address, HEAD_S)
+                joining.refresh(seat.home, text, address, join_limit_s(seat.home))
             else:
                 enroll = partial(
                     setup.enroll,
@@ -120,7 +120,7 @@ def train(
                     proxy=proxy,
                     no_proxy=no_proxy,
                 )
-                joining.make_home(seat.home, enroll, HEAD_S)
+                joining.make_home(seat.home, enroll, join_limit_s(seat.home))
             PublishRight(stream, token.issuer, job).save(seat.home.keys)
         try:
             code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))

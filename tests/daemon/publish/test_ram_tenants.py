@@ -39,10 +39,9 @@ class Runs:
             self.now_s += 60
             weights = self.weights.setdefault(stream, np.random.default_rng(ord(stream)).random(SIZE // 4, "f4"))
             weights[int(self.now_s)] += 1
-            made = await asyncio.to_thread(
-                Publisher(stream, client=Client(node.config.local.socket)).publish, {"w": weights}
-            )
-            assert made.version == 1 or made.changed_elements == 1
+            publisher = Publisher(stream, client=Client(node.config.local.socket))
+            version = await asyncio.to_thread(publisher.publish, {"w": weights})
+            assert version == 1 or publisher.last.changed_elements == 1
 
     def in_ram(self, node):
         streams = node.node.service.streams()

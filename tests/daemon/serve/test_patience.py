@@ -72,6 +72,13 @@ async def test_a_daemon_that_crashes_or_hangs_at_its_start_is_given_up(root, cod
     assert processes.run.call_count == starts
 
 
+def test_only_a_requeued_job_waits_long_to_join(root, monkeypatch):
+    assert train.join_limit_s(train.Home.at(root)) == 60
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert train.join_limit_s(train.Home.at(root)) == 1800
+
+
+@pytest.mark.timeout(30)
 async def test_train_waits_out_an_outage_but_not_for_ever(root, monkeypatch):
     with train.seat_in(root, "train-a", "job", bool) as seat:
         entered = train.Training(seat, "s", ["true"], 0)._until_entered
