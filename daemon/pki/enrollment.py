@@ -319,8 +319,9 @@ async def rejoin(token: Token, home: Home, locate: Locate | None = None) -> None
     The membership is written last, and repeating a rejoin that was interrupted costs no further use of the token.
     """
     with home.lock():
-        own, node, right = Identity.load(home), Config.load(home).node, PublishRight.load(home.keys)
-        if token.publish and (right is None or right.stream != token.publish[0]):
+        own, config, right = Identity.load(home), Config.load(home), PublishRight.load(home.keys)
+        node, is_router = config.node, not config.streams.follow
+        if token.publish and not is_router and (right is None or right.stream != token.publish[0]):
             raise RefusedError(
                 f"{home.root} did not join to publish {token.publish[0]}, which this token is for",
                 remedy="use a token from 'patchswarm invite' without --publish, or another --home",
@@ -330,7 +331,7 @@ async def rejoin(token: Token, home: Home, locate: Locate | None = None) -> None
         certificates = check_issued(welcome.certificate, welcome.membership, own.node_public_key, own.ca_certificate)
         if done.address not in node.seeds:
             give_addresses(home.keys, (done.address,))
-        if token.publish:
+        if token.publish and right:
             PublishRight(token.publish[0], token.issuer).save(home.keys)
         await asyncio.to_thread(_remember, home, token, done)
         identity.write_membership(home.keys, certificates, welcome.membership)
