@@ -290,11 +290,12 @@ class Retention:
         driver, stream = self._driver, replica.stream
         complete, vital = {each.attempt for each in driver.view.complete(stream)}, set[bytes]()
         stored = [each for each in known if each.attempt in complete]
-        if first := min(uncounted(driver, stream), default=None):
-            vital = {each.attempt for each in known if each.order >= first}
         from_slot = _recipe(stored, head, replica.versions.held())
         chain = _attempts(_recipe(stored, head)) or entry_routes([*stored, *registered_bases(known).values()], head)
-        if not (chain or (from_slot and replica.slots.is_only_copy)):  # other nodes may have what is missing here
+        if first := min(uncounted(driver, stream), default=None):  # such a patch may complete any chain
+            vital = {each.attempt for each in known if each.order >= first or not chain}
+        is_sound = not any(slot.suspect or slot.withdrawn for slot in replica.slots.slots() if not slot.twin)
+        if not (chain or (from_slot and is_sound and replica.slots.is_only_copy)):  # peers may have what is missing
             chain = entry_routes(driver.view.entry_patches(stream), head)
         if trainers := {part.node for each in known if each.parts[1:] for part in each.parts}:
             for nodes in None, driver.swarm.gossip.nodes:  # a host that is cut off may have the steps' only base

@@ -1,14 +1,18 @@
 """A head with the default settings and no host loses its memory, and still has every version."""
 
+import asyncio
 import shutil
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from daemon.publish.test_baseline import STREAM, contents, rig  # noqa: F401
 from daemon.single import Single, member_of, until
 from support.checkpoints import stepped, write
 
+from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.publish.snapshots import Snapshots
+from patchswarm.daemon.replica.upkeep.retention import Retention
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.swarm.effects import Dropped
 from patchswarm.protocol.wire.manifest import Route
@@ -56,6 +60,26 @@ async def test_failed_publishes_cost_no_version(rig, monkeypatch):
     reboot(rig)
     async with rig.running():
         await serves(rig, 2, files)
+
+
+async def test_retention_spares_the_start_of_a_chain_whose_middle_is_still_being_read(rig, monkeypatch):
+    async with rig.running():
+        for _ in range(4):
+            await step(rig)
+        late, open_index, is_read = rig.patches(Route.STEP)[1].attempt, SwarmDriver._open_index, asyncio.Event()
+
+    async def slowly(driver, attempt):
+        if attempt == late:
+            await is_read.wait()
+        await open_index(driver, attempt)
+
+    monkeypatch.setattr(SwarmDriver, "_open_index", slowly)
+    async with rig.running() as head:
+        await until(lambda: len(head.driver.view.complete(STREAM)) == 3)
+        storage, names = msgspec.structs.replace(head.config.storage, retain_versions=1), set(head.store.names())
+        await Retention(head.driver, head.store, storage, publisher=True).run(head.node.replicas[STREAM])
+        is_read.set()
+        assert set(head.store.names()) == names
 
 
 async def test_a_chunk_that_is_named_before_its_deletion_runs_stays(rig):
