@@ -17,7 +17,7 @@ import shutil
 import signal
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -25,6 +25,7 @@ from typing import Final
 import structlog
 
 from ...protocol.wire.reports import Order
+from ...storage import cleaners
 from ..errors import ConfigError, DaemonError, Exit
 from ..gateway.load import LoadReport
 from .config import (
@@ -77,6 +78,10 @@ class RouterError(DaemonError):
     """HAProxy does not run, or refused a command."""
 
     exit = Exit.NOT_RUNNING
+
+
+class SocketLostError(RouterError):
+    """Something has deleted one of HAProxy's sockets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,13 +156,18 @@ class Haproxy:
         """The IDs of the servers that were up at the last sync, by name."""
         self.first_limit = 0
         """How many requests a server may have at first; 0 for any number."""
+        self.own_sockets: list[Path] = []
+        """The socket files without which an HAProxy that was started here cannot work."""
 
     def check_running(self) -> None:
-        """Raise RouterError if an HAProxy that was started here has exited."""
+        """Raise RouterError if an HAProxy that was started here has exited, or has lost a socket."""
         if self._process is not None and self._process.returncode is not None:
             raise RouterError(f"haproxy exited with code {self._process.returncode}", remedy="see its messages above")
         if self._retry_buffer is not None:
             self._retry_buffer.check_running()
+        for socket in self.own_sockets:
+            if not socket.exists():
+                raise SocketLostError(f"{socket} was deleted", remedy="keep cleaners out of TMPDIR")
 
     async def servers(self) -> dict[str, bool]:
         """Return whether each managed server is enabled, by name. Raises RouterError."""
@@ -479,7 +489,7 @@ async def run_haproxy(config: RouterConfig) -> AsyncIterator[Haproxy]:
         log = _log.info if config.max_connections == RouterConfig.max_connections else _log.warning
         log("the hard limit on open files lowers --max-connections", to=config.connection_limit())
     async with contextlib.AsyncExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")))
+        folder = stack.enter_context(_folder())
         config, retry_buffer = _link_key(config, folder), None
         if config.needs_retry_buffer:
             socket = folder / "retry.sock"
@@ -492,7 +502,19 @@ async def run_haproxy(config: RouterConfig) -> AsyncIterator[Haproxy]:
         )
         router = Haproxy(socket, config.ca_file, process, retry_buffer)
         await router.wait_until_started()
+        router.own_sockets = [socket, *folder.glob("*.sock")]
         yield router
+
+
+@contextlib.contextmanager
+def _folder() -> Iterator[Path]:
+    with contextlib.ExitStack() as stack:
+        try:
+            Path(tempfile.gettempdir()).mkdir(mode=0o700, parents=True, exist_ok=True)  # it may have been deleted too
+            folder = stack.enter_context(cleaners.temporary_folder())
+        except OSError as error:
+            raise RouterError(f"no folder for HAProxy's sockets: {error}", remedy="set TMPDIR") from None
+        yield folder
 
 
 @contextlib.asynccontextmanager

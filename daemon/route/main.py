@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -16,6 +17,8 @@ from aiohttp.typedefs import Handler
 from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError, UnknownStreamError
 from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
+from ..config.home import Home
+from ..errors import InUseError
 from ..gateway.drivers.routes import PAUSES
 from ..gateway.errors import InvalidRequestError
 from ..gateway.proxy.generation_control import pause_mode
@@ -23,10 +26,13 @@ from ..gateway.proxy.router_stop import tag_of
 from ..runtime.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
+from ..runtime.threads import first
+from ..serve.daemon import DaemonSupervisor
+from ..serve.processes import Processes
 from .api import FleetApi, Target
 from .caller import Caller
 from .config import METRICS_PATH
-from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
+from .haproxy import Haproxy, RouterConfig, RouterError, SocketLostError, run_haproxy
 from .identity import identify
 from .metrics import render_metrics
 from .outages import Outages
@@ -38,6 +44,7 @@ _log: Final = structlog.get_logger(__name__)
 
 SYNC_S: Final = 0.25
 _POLL_S: Final = 0.05
+_RELEASE_S: Final = 10.0
 _END_S: Final = 3.0
 """After the grace period, the time for the last requests to get their errors."""
 
@@ -47,7 +54,7 @@ class _Syncer:
 
     def __init__(self, client: AsyncClient, stream: str, selector: WorkerSelector, config: RouterConfig | None) -> None:
         self._client = client
-        self._stream = stream
+        self.stream = stream
         self._selector = selector
         self._name = secrets.token_hex(8)
         self._tunnels = Tunnels()
@@ -92,17 +99,21 @@ class _Syncer:
         """Sync once. The fleet hears of a gateway only after HAProxy has begun to use it."""
         async with self._syncing:
             if self.router is not None:
+                answers = False
                 with self._warning("server list not updated"):
                     await self.router.name_router(self._caller.headers)
-                    fleet, up = await self._client.fleet(self._stream), await self.router.up(self._workers)
+                    answers = True
+                    fleet, up = await self._client.fleet(self.stream), await self.router.up(self._workers)
                     for worker in up - self._up:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
                     self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
                     await self._placement.sync(self.router)
                     await self.router.sync(self._workers, self._selector.unproven())
+                if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
+                    return
             router = RouterRegistration(
-                stream=self._stream,
+                stream=self.stream,
                 reached=self._selector.reached(),
                 tunnels=self._selector.wanted_tunnels(),
                 key=self._caller.public_key,
@@ -135,7 +146,7 @@ class _Syncer:
 
         async def metrics(_request: web.Request) -> web.Response:
             serving = sum(each.listed for each in self._targets().values())
-            body = render_metrics(self._stream, self._steering.stats, self._fleet, serving)
+            body = render_metrics(self.stream, self._steering.stats, self._fleet, serving)
             return web.Response(body=body, content_type="text/plain", charset="utf-8")
 
         self._placement.extend(app)
@@ -164,7 +175,7 @@ class _Syncer:
         except (LocalError, RouterError) as error:
             if self._failures.get(event) != str(error):
                 if isinstance(error, UnknownStreamError) and self._fleet is None:  # a router starts before its trainer
-                    _log.info("waiting for the stream's first version", stream=self._stream, reason=error.args[0])
+                    _log.info("waiting for the stream's first version", stream=self.stream, reason=error.args[0])
                 else:
                     _log.warning(event, reason=str(error))
             self._failures[event] = str(error)
@@ -219,12 +230,65 @@ async def _until_idle(router: Haproxy, config: RouterConfig) -> None:
     await until_acknowledged([config.listen[1]])
 
 
+async def _until_daemon_answers(client: AsyncClient) -> str:
+    """Return its node's ID. Its supervisor limits the wait."""
+    while True:
+        with contextlib.suppress(LocalError):
+            return (await client.node()).node
+        await asyncio.sleep(_POLL_S)
+
+
+async def _until_released(config: RouterConfig) -> None:
+    """Wait for a stopping HAProxy to close its port. Raises InUseError."""
+    for _ in range(round(_RELEASE_S / _POLL_S)):
+        with contextlib.suppress(InUseError):
+            return require_free(*config.listen, "--listen")
+        await asyncio.sleep(_POLL_S)
+    return require_free(*config.listen, "--listen")
+
+
+async def _keep_haproxy(syncer: _Syncer, config: RouterConfig, api_port: int, stopping: asyncio.Event) -> None:
+    """Run HAProxy until it has drained. One that loses a socket finishes its requests beside its successor."""
+
+    async def run_one() -> None:
+        await _until_released(config)
+        async with run_haproxy(config) as router:
+            try:
+                await router.tag_requests(tag_of(syncer.secret))
+                _log.info("router ready", stream=syncer.stream)
+                async with asyncio.TaskGroup() as own:
+                    syncing = own.create_task(syncer.run(router, api_port))
+                    await stopping.wait()
+                    await _drain(router, syncer, syncing, config)
+            except* SocketLostError as errors:
+                if not stopping.is_set():
+                    _log.warning("starting haproxy again", reason=str(errors.exceptions[0]))
+                    tasks.create_task(run_one())
+                await first(router.finish(), grace_over())
+
+    async def grace_over() -> None:
+        await stopping.wait()
+        await asyncio.sleep(config.grace_s)
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(run_one())
+
+
 async def route(
-    daemon: Path, stream: str, config: RouterConfig, admin_socket: Path | None, allows: AddressFilter, max_lag: int
+    daemon: Path,
+    stream: str,
+    config: RouterConfig,
+    admin_socket: Path | None,
+    allows: AddressFilter,
+    max_lag: int,
+    *,
+    home: Home | None = None,
+    as_json: bool = False,
 ) -> None:
     """Manage the HAProxy at `admin_socket`, or start one, until SIGTERM or SIGINT. Raises DaemonError.
 
-    An HAProxy that was started here finishes its requests first, unless a second signal comes.
+    An HAProxy that was started here finishes its requests first, unless a second signal comes. With `home`, this also
+    runs that home's daemon, which stops last because it carries the tunnels.
     """
     task, stopping, can_drain = asyncio.current_task(), asyncio.Event(), False
     assert task is not None
@@ -234,14 +298,20 @@ async def route(
         if not can_drain:
             task.cancel()
 
+    async def supervise(supervisor: DaemonSupervisor) -> None:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, supervisor.reload)
+        await supervisor.run()
+        stop()  # the node has left the cluster
+
     if admin_socket is None:
         require_free(*config.listen, "--listen")
     on_stop(stop, task.cancel)
-    haproxy = contextlib.nullcontext(Haproxy(admin_socket, config.ca_file)) if admin_socket else run_haproxy(config)
-    with contextlib.suppress(asyncio.CancelledError):
-        async with contextlib.AsyncExitStack() as stack:
-            client = await stack.enter_async_context(AsyncClient(daemon))
-            me = (await client.node()).node
+    with contextlib.suppress(asyncio.CancelledError), _ungrouped():
+        async with AsyncClient(daemon) as client, asyncio.TaskGroup() as tasks, contextlib.AsyncExitStack() as stack:
+            if home:
+                supervisor = DaemonSupervisor(Processes(), client, home, stream, None, as_json=as_json)
+                stack.callback(tasks.create_task(supervise(supervisor)).cancel)
+            me = await _until_daemon_answers(client) if home else (await client.node()).node
             selector = WorkerSelector(
                 me, allows, max_lag=max_lag, require_tls=config.ca_file is not None, identify=identify
             )
@@ -249,17 +319,24 @@ async def route(
             stack.push_async_callback(syncer.deregister)
             await syncer.sync()  # barriers wait for this router before it can answer 503
             api_port = await stack.enter_async_context(_serve_api(syncer.api, syncer.extend))
-            router = await stack.enter_async_context(haproxy)
-            await router.version()
-            await router.servers()
-            if not admin_socket:
-                await router.tag_requests(tag_of(syncer.secret))
-            _log.info("router ready", stream=stream)
-            can_drain = not admin_socket
-            try:
-                async with asyncio.TaskGroup() as tasks:
-                    syncing = tasks.create_task(syncer.run(router, api_port))
-                    await stopping.wait()
-                    await _drain(router, syncer, syncing, config)
-            except* RouterError as errors:
-                raise errors.exceptions[0] from None
+            if admin_socket:
+                router = Haproxy(admin_socket, config.ca_file)
+                await router.version()
+                await router.servers()
+                _log.info("router ready", stream=stream)
+                await syncer.run(router, api_port)
+            else:
+                can_drain = True
+                await _keep_haproxy(syncer, config, api_port, stopping)
+
+
+@contextlib.contextmanager
+def _ungrouped() -> Iterator[None]:
+    """Raise a task group's only error by itself."""
+    try:
+        yield
+    except ExceptionGroup as group:
+        error: Exception = group
+        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        raise error from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,16 +12,20 @@ from ...config.home import Home
 from ...config.units import parse_address
 from ...errors import BadInputError
 from .. import options, sections
+from ..cluster import setup
 from ..connect import config_of, require_here, socket_of
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
+_HEAD_S: Final = 60.0
+"""How long a join waits for a head that restarts."""
 
 
 @click.command(
     cls=sections.Command,
     example="patchswarm route --stream qwen --listen 127.0.0.1:8100",
     sections={
-        "Common options": "--stream --listen --max-lag",
+        "Common options": "--stream --listen --join --max-lag",
+        "Network (only when joining)": "--site --peer-listen --advertise --address",
         "Balancing and retries": "--balance --session-header --retry-buffer --retry-memory",
         "Limits": "--max-connections --read-timeout --grace",
         "Access": "--control-from --ca-file --tls-cert --tls-key",
@@ -29,6 +34,35 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 )
 @options.stream
 @click.option("--listen", type=options.LISTEN, default="127.0.0.1:8100", help="Where clients send their requests.")
+@click.option(
+    "--join",
+    "token",
+    metavar="TOKEN",
+    help="Join the cluster the first time, and run a daemon that keeps no weights; '-' reads standard input. A token "
+    "from 'patchswarm invite --publish STREAM' also allows pause, abort and update calls.",
+)
+@click.option("--site", default="routers", metavar="NAME", callback=options.site, help="This node's location.")
+@click.option(
+    "--peer-listen",
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address for the hosts' connections and tunnels.  [default: every interface, port 7340]",
+)
+@click.option(
+    "--advertise",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address that hosts dial; repeatable.  [default: --peer-listen, or the local address that reaches the head]",
+)
+@click.option(
+    "--address",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Another address of the head, if it has moved; repeatable.",
+)
 @click.option(
     "--max-lag",
     type=click.IntRange(min=0),
@@ -101,12 +135,14 @@ def route(
     home: Home,
     socket: Path | None,
     as_json: bool,
+    token: str | None = None,
     **settings: Any,
 ) -> None:
     """Serve all of a stream's engines at one address.
 
     Runs HAProxy, and sends requests to the gateways that are ready and fresh enough. A request that meets a lagging
     or dead host is retried on another. A gateway that cannot be dialed is reached through a tunnel that its host opens.
+    With --join, it runs on any machine, and keeps routing while the head is down.
     """
     import asyncio
 
@@ -114,9 +150,14 @@ def route(
     from ...gateway.access import server_tls
     from ...net.dial_policy import DialPolicy
     from ...route import main
-    from ...route.haproxy import RouterConfig
+    from ...route.haproxy import RouterConfig, find_haproxy
+    from ...runtime.ports import require_free
     from ...telemetry import logs
 
+    source = click.get_current_context().get_parameter_source
+    network = {name: settings.pop(name) for name in ("site", "peer_listen", "advertise", "address")}
+    if token is None and any(source(name) is click.core.ParameterSource.COMMANDLINE for name in network):
+        raise BadInputError("--site, --peer-listen, --advertise and --address need --join")
     try:
         router = RouterConfig(listen=parse_address(listen), **settings)
     except ValueError as error:
@@ -127,12 +168,53 @@ def route(
             raise BadInputError("--print-config takes no --tls-key: put the key in the certificate's file")
         click.echo(router.render(haproxy_socket or Path("/run/haproxy/admin.sock")), nl=False)
         return
-    if haproxy_socket:
-        source = click.get_current_context().get_parameter_source
-        if any(source(name) is click.core.ParameterSource.COMMANDLINE for name in {"listen", *settings} - {"ca_file"}):
-            raise BadInputError("your own HAProxy's settings come from its haproxy.cfg: give them to --print-config")
+    given = {name for name in ("listen", *settings) if source(name) is click.core.ParameterSource.COMMANDLINE}
+    if haproxy_socket and given - {"ca_file"}:
+        raise BadInputError("your own HAProxy's settings come from its haproxy.cfg: give them to --print-config")
+    if token is not None:
+        require_here(home, socket)
+        if not haproxy_socket:  # before the join, which may spend a token's only use
+            find_haproxy()
+            require_free(*router.listen, "--listen")
+        logs.configure("info", "json" if as_json else "auto")
+        _join(home, setup.read_token(token), stream, socket, network, as_json=as_json)
     config = config_of(home) if socket is None or home.is_initialised() else Config()
     require_here(home, socket)
     logs.configure(config.log.level, "json" if as_json else config.log.format)
     allows = DialPolicy(config.node).allows
-    asyncio.run(main.route(socket_of(home, socket), stream, router, haproxy_socket, allows, max_lag))
+    daemon = socket_of(home, socket)
+    is_ours = token is not None and daemon.absolute() == config.local.socket and os.access(home.root, os.W_OK)
+    own = home if is_ours else None
+    asyncio.run(main.route(daemon, stream, router, haproxy_socket, allows, max_lag, home=own, as_json=as_json))
+
+
+def _join(home: Home, token: str, stream: str, socket: Path | None, network: dict[str, Any], *, as_json: bool) -> None:
+    """Make the home a member that follows no stream. One that has joined needs the head only if it has expired."""
+    import structlog
+
+    from ....protocol.wire.enrollment import TokenError, decode_token
+    from ...config.schema import Node
+    from ...pki.publish_right import PublishRight
+    from ...runtime.ports import require_free
+    from ..cluster import joining
+
+    log, listen = structlog.get_logger(), network.pop("peer_listen")
+    if home.is_initialised():
+        joining.refresh(home, token, network["address"], _HEAD_S)
+        node = config_of(home).node
+        if listen not in (None, node.listen) or network["advertise"] not in ((), node.advertise):
+            log.warning("ignoring --peer-listen and --advertise: this node has joined", remedy=f"edit {home.config}")
+    else:
+        try:
+            right = decode_token(token).publish
+        except TokenError as error:
+            raise BadInputError(f"--join: {error}") from None
+        if right and right[0] != stream:
+            raise BadInputError(f"the token is for stream {right[0]}, not {stream}")
+        if address := Node().listen if listen is None else listen:
+            require_free(*parse_address(address), "--peer-listen")
+        settings = network | {"listen": listen, "socket": socket, "quiet": as_json, "streams": {"follow": ()}}
+        if joining.make_home(home, lambda: setup.enroll(token, home, **settings), _HEAD_S):
+            log.info("joined", home=home.root, control_calls="allowed" if right else "need 'patchswarm control grant'")
+    if not config_of(home).streams.follow and os.access(home.keys, os.W_OK):
+        PublishRight.delete(home.keys)  # with it, the daemon would pass for a trainer's, which has part of the weights
