@@ -135,7 +135,8 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
         node.service.kernel_warnings = kernels.warnings
 
         async def once_ready() -> None:
-            kernels.start()
+            if config.streams.follow or identity.publisher_key:  # a router's node needs none
+                kernels.start()
             await attend(node, home, manager)
 
         await node.run(listening, once_ready, kernels.stop)

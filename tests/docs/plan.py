@@ -148,7 +148,8 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
     },
     "docs/reference/router.md": {
-        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_tunnels.py",)),
+        "patchswarm route --stream": Read("runs until stopped", ("tests/daemon/route/test_tunnels.py",)),
+        "patchswarm route --join": Read("runs until stopped", ("tests/daemon/route/test_join.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
     "docs/serve.md": {

@@ -196,9 +196,10 @@ def _join(home: Home, token: str, stream: str, socket: Path | None, network: dic
     from ...config.schema import Node
     from ...pki.publish_right import PublishRight
     from ...runtime.ports import require_free
-    from ..cluster import joining
+    from ..cluster import joining, leftovers
 
     log, listen = structlog.get_logger(), network.pop("peer_listen")
+    leftovers.set_aside(home)
     if home.is_initialised():
         joining.refresh(home, token, network["address"], _HEAD_S)
         node = config_of(home).node
