@@ -100,8 +100,9 @@ async def test_a_baseline_that_cannot_help_stays_and_the_publish_goes_on(root, r
         runs.check_files(head)
 
 
-async def test_an_idle_share_gives_way_to_a_live_one(root, runs):
-    async with head_of(root) as head:
+async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.sharded.trainer_node._TIDY_S", 3600)  # it would delete the share of "b"
+    async with head_of(root, baseline="slot_dir") as head:
         token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1, publish="a")
         home = Home.at(root / "trainer")
         _, config = await asyncio.to_thread(setup.enroll, token, home, site="a", listen="", advertise=(), quiet=True)
