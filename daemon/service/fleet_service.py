@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from ...protocol.errors import MessageError
-from ...protocol.gossip.barrier import Quorum, recheck_s, tally
+from ...protocol.gossip.barrier import AwaitedRouters, Quorum, recheck_s, tally
 from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
@@ -78,6 +78,7 @@ class FleetService:
         self._publishes: dict[str, tuple[Order, int]] = {}
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
+        self._awaited_routers = AwaitedRouters()
         self._rights = ControlRights(driver, identity)
         self._vouching = Vouching(driver, driver.catalog)
         self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
@@ -223,7 +224,7 @@ class FleetService:
         while True:
             hosts, latest = self._observe(stream), self._latest(stream)
             epoch = latest[0] if latest else self._gossip.next_epoch(stream)
-            routers = self._routers(stream)
+            routers = self._awaited_routers.of(stream, self._routers(stream), time.monotonic())
             count = tally(hosts, (epoch, version), quorum, until, routers)
             if until == "serving" and not count.met and latest and (epoch, version) <= latest:
                 self._tree.await_version(stream, (epoch, version), time.monotonic())

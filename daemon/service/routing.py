@@ -130,7 +130,6 @@ class Routing:
         each = [set(router.reached) for router in self._routers.values() if router.stream == stream]
         if not each:
             return None
-        each = [one for one in each if one] or each  # as in `barrier.tally`
         return b"".join(bytes.fromhex(gateway)[:REACHED_ID_BYTES] for gateway in sorted(set.intersection(*each)))
 
     def _rights(self) -> Rights:

@@ -7,12 +7,13 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Literal, Self
+from typing import Final, Literal, Self
 
 from ..wire.reports import Order, Role
 from .fleet_table import HostState, RouterState, Source
 
 Until = Literal["committed", "serving"]
+ROUTER_START_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,25 @@ class Tally:
         return len(self.reached) >= self.required
 
 
+class AwaitedRouters:
+    """Chooses the routers that must reach a stream's hosts.
+
+    One that reaches nothing while another works gets ROUTER_START_S to start. After that, it is taken to be cut off.
+    """
+
+    def __init__(self) -> None:
+        self._since_s: dict[str, dict[bytes, float]] = {}
+
+    def of(self, stream: str, routers: Sequence[RouterState], now_s: float) -> Sequence[RouterState]:
+        """Return those of the online `routers` that a barrier waits for."""
+        before = self._since_s.pop(stream, {})
+        idle = {each.node: before.get(each.node, now_s) for each in routers if not each.reached}
+        if len(idle) in (0, len(routers)):
+            return routers
+        self._since_s[stream] = idle
+        return [each for each in routers if now_s < idle.get(each.node, now_s) + ROUTER_START_S]
+
+
 def counts(host: HostState, until: Until) -> bool:
     """Return whether a barrier waits for this host. A publisher counts only if it also runs an engine."""
     roles = (Role.ROLLOUT,) if until == "serving" else (Role.ROLLOUT, Role.WORKER)
@@ -62,11 +82,7 @@ def counts(host: HostState, until: Until) -> bool:
 def tally(
     hosts: Iterable[HostState], target: Order, quorum: Quorum, until: Until, routers: Sequence[RouterState] = ()
 ) -> Tally:
-    """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways.
-
-    A router that reaches nothing is starting or cut off. It counts only if the others reach nothing either.
-    """
-    routers = [each for each in routers if each.reached] or routers
+    """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways."""
     reached: list[HostState] = []
     stragglers: list[HostState] = []
     for host in hosts:

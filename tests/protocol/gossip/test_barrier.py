@@ -1,6 +1,6 @@
 import pytest
 
-from patchswarm.protocol.gossip.barrier import Quorum, tally
+from patchswarm.protocol.gossip.barrier import ROUTER_START_S, AwaitedRouters, Quorum, tally
 from patchswarm.protocol.gossip.fleet_table import HostState, RouterState, Source
 from patchswarm.protocol.wire.reports import GatewayReport, Role, StreamReport, gateway_id
 
@@ -46,8 +46,13 @@ def test_who_counts(hosts, committed, serving):
 
 
 @pytest.mark.parametrize(("reached", "met"), [(["a", ""], True), (["a", "b"], False), (["", ""], False)])
-def test_a_router_that_reaches_nothing_holds_up_no_barrier_while_another_works(reached, met):
+def test_a_router_that_reaches_nothing_holds_up_barriers_only_briefly_while_another_works(reached, met):
     served = host()
     served.report = StreamReport("s", Role.ROLLOUT, (2, 5), (GatewayReport("a", (2, 5)),))
-    routers = [RouterState(b"", "", None, frozenset(gateway_id(b"", url)[:4] for url in urls)) for urls in reached]
-    assert tally([served], (2, 5), ALL, "serving", routers).met == met
+    routers = [
+        RouterState(b"%d" % n, "", None, frozenset(gateway_id(b"", url)[:4] for url in urls))
+        for n, urls in enumerate(reached)
+    ]
+    awaited = AwaitedRouters()
+    assert not tally([served], (2, 5), ALL, "serving", awaited.of("s", routers, 0)).met
+    assert tally([served], (2, 5), ALL, "serving", awaited.of("s", routers, ROUTER_START_S)).met == met
