@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from ...protocol.gossip.dialer import ENOUGH, LAST_RETRY_S
+from ...protocol.gossip.dialer import ENOUGH
 from ...protocol.gossip.topology import FULL_MESH
 from ...protocol.ids import short
 from ...protocol.wire.manifest import NodeRecord
@@ -28,6 +28,8 @@ _log: Final = structlog.get_logger(__name__)
 
 TURN_S: Final = 1.0
 RETRY_S: Final = 2.0
+_SLOWEST_S: Final = 10.0
+"""Together with a dial that times out, this is less than a restored head waits for its hosts."""
 _FLEET_RATE: Final = 200
 """About so many dials per second, and as many reads of the mirror, if every node searches."""
 _SLOWDOWN: Final = 600
@@ -36,7 +38,7 @@ _SLOWDOWN: Final = 600
 
 def retry_interval_s(nodes: int, missed_s: float) -> float:
     """Return the time between one node's attempts, in a fleet of `nodes` that has missed its head for so long."""
-    return min(max(RETRY_S, nodes / _FLEET_RATE, missed_s / _SLOWDOWN), LAST_RETRY_S)
+    return min(max(RETRY_S, nodes / _FLEET_RATE, missed_s / _SLOWDOWN), _SLOWEST_S)
 
 
 class HeadSearch:

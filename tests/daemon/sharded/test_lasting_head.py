@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 from daemon.conftest import WAIT_S, fleet_of
 from daemon.sharded.conftest import Cluster, tensors
-from local_fleet import Node, clean_environment
+from local_fleet import Node, clean_environment, free_port
+from msgspec.structs import replace
 from safetensors.numpy import save_file
 from support.checkpoints import files_of
 from support.socket_ranks import LAYOUT, SIZE, Ranks, lose_step, save_step, steps
@@ -32,6 +33,7 @@ from patchswarm.daemon.serve.train import seat_in
 from patchswarm.daemon.trainer.errors import LayoutChangedError
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
+from patchswarm.protocol.wire.enrollment import decode_token, encode_token
 
 TRAINER = """
 import os, signal, sys, numpy, patchswarm
@@ -237,6 +239,8 @@ def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fl
 def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
     host, token = fleet.nodes["host"], fleet.head.invite("--publish", "last")
     line = [*host.program, "train", "--dir", fleet.root / "local", "--listen", "127.0.0.1:0"]
+    line += "--address", fleet.head.address
+    token = encode_token(replace(decode_token(token), addresses=(f"127.0.0.1:{free_port()}",)))  # the head has moved
     environment = clean_environment() | {"PATCHSWARM_JOIN_TOKEN": token, "PATCHSWARM_JOB": "one"}
 
     def train(*arguments, **variables):
