@@ -116,5 +116,7 @@ async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
             assert node.node.service.status("a").baseline == "disk"
             other.settle(SIZE, 1, may_use_ram=True)
             assert other.place.is_in_ram
-            await runs.publish(node, "a")
+            (other.place.path / "batch").write_bytes(b"b" * SIZE)
+            await runs.publish(node, "aa")
             assert runs.in_ram(node) == "a"
+            assert (other.place.path / "batch").read_bytes() == b"b" * SIZE
