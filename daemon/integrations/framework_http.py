@@ -124,3 +124,6 @@ class _Transport:
     async def aclose(self) -> None:
         await self._own.aclose()
         await self._original.aclose()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

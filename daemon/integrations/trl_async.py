@@ -126,7 +126,7 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
 
         answer = await self._connection.generate(path, body, dict[str, Any], episode.session_id)
         # A new head may skip numbers, which the trainer learns only when its publish returns.
-        deadline_s = time.monotonic() + self._fleet.endpoint.timeout_s
+        deadline_s = time.monotonic() + self.config.vllm_server_timeout
         while answer.end > self.model_version and time.monotonic() < deadline_s:  # noqa: ASYNC110 - another process
             await asyncio.sleep(_POLL_S)
         episode.turns.append(answer.turn(len(answer.body["choices"][0]["token_ids"]), low, self.model_version))
@@ -238,6 +238,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         assert first is not None
         self._set_version(first)
         run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang
+        # From now on, a request may need a version whose publish waits for the head.
+        self._fleet.endpoint.timeout_s += patience_of(self.publisher).limit_s
 
     def _advance(self) -> None:
         """Count the next version before it is published, because a host may serve it before the publish returns."""

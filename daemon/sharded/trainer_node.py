@@ -161,9 +161,14 @@ class TrainerNode:
         """Return the manifest digest of the version that a publish made."""
         return next((name for name, each in reversed(self._gossip.manifests.items()) if each.attempt == attempt), None)
 
-    def lost_chunks(self, stream: str) -> bool:
-        """Return whether this node has lost chunks that it made and that a new host would need."""
+    def lost_chunks(self, stream: str, parent: bytes = b"") -> bool:
+        """Return whether this node has lost chunks that it made and that a new host would need.
+
+        The next step leads from the manifest `parent`, so no host will need the steps after that one.
+        """
         chain = needed_chain(self._gossip, self._driver.swarm.presence, stream)
+        if start := self._gossip.manifests.get(parent):
+            chain = tuple(each for each in chain if each.order <= (start.epoch, start.version) or not each.source)
         if all(self._context.store.has(name) for patch in chain for name in self._own_chunks(patch)):
             return False
         self._driver.rescan(stream)  # stop advertising them

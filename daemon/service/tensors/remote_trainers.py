@@ -129,7 +129,7 @@ class RemoteTrainers:
             sessions.assembling(stream, replace(begin, nodes=[self._driver.node, *begin.nodes])) as (assembly, granted),
             sessions.trainer.join(granted.grant, granted.records, begin.layout) as part,
         ):
-            due = granted.snapshot_due or sessions.trainer.lost_chunks(stream)
+            due = granted.snapshot_due or sessions.trainer.lost_chunks(stream, assembly.grant.parent)
             request = await link.call(replace(granted, snapshot_due=due, job=job), messages.Message)
             numberings: list[Numbering] = []
             if isinstance(request, messages.Start):

@@ -163,7 +163,7 @@ class ShardedSessions:
         self._check_job(join.granted)
         async with self.trainer.join(join.granted.grant, join.granted.records, join.layout) as part:
             batches, known_bytes = await part.expect(join.batches)
-            lost_chunks = self.trainer.lost_chunks(part.grant.stream)
+            lost_chunks = self.trainer.lost_chunks(part.grant.stream, part.grant.parent)
             lost_chunks |= part.room is not None and await part.room.wants_snapshot()  # either asks for a snapshot
             at_once = max(min(BATCHES_AT_ONCE, len(connection.buffers) // 2, len(batches) // (2 * THREADS_PER_RANK)), 1)
             with part.queue.connected(batches, connection.memory.whole, connection.fileno()) as rank:

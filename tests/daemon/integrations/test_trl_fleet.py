@@ -330,6 +330,25 @@ def test_async_versions_are_the_streams_until_somebody_else_publishes(head, read
         sync(trainer, 12)
 
 
+@pytest.mark.parametrize("blocking", [True, False])
+def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, tmp_path, blocking):
+    trainer = async_trainer(model, tmp_path, None, config={"max_staleness": 2}, publish_options={"blocking": blocking})
+    dataset = trainer._rollout_dataset = SimpleNamespace()
+    service, publish, oldest = head.api.service, head.api.service.publishing, []
+
+    async def skipping(*arguments):
+        service.current += 3 * (service.current == 2)
+        return await publish(*arguments)
+
+    sync(trainer, 0)
+    service.publishing = skipping
+    for step in range(1, 5):
+        sync(trainer, step)
+        trainer._check_published()
+        oldest.append((trainer.rollout_worker.model_version, trainer.model_version - dataset.max_staleness))
+    assert oldest == [(2, 0), (6, 1), (7, 2), (8, 6)]
+
+
 def test_an_async_lora_run_publishes_its_adapter(head, ready, model, tmp_path):
     lora = pytest.importorskip("peft").LoraConfig(r=2)
     assert sync(async_trainer(model, tmp_path, None, peft_config=lora, served_model="policy"), 0) == (1, 1)

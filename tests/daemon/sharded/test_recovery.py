@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import shutil
 import time
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import numpy as np
 import pytest
@@ -13,8 +13,10 @@ from daemon.single import Single, head_of, short_path, until
 from msgspec.structs import replace
 from rank_pool import RankPool
 from support.ram import use_as_ram
+from support.trainer_head import tensors_of
 
 from patchswarm import apply_delta
+from patchswarm.daemon.admin import backup
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.pki import invites
@@ -24,6 +26,7 @@ from patchswarm.daemon.pki.rotation import rotate
 from patchswarm.daemon.replica.patch_supply import PatchSupply
 from patchswarm.daemon.serve.train import free_memory
 from patchswarm.daemon.service.tensors import sharded_session
+from patchswarm.daemon.service.tensors.remote_head import RemoteHead
 from patchswarm.daemon.sharded import recovery, step_copies
 from patchswarm.daemon.sharded.part import Part
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
@@ -295,3 +298,33 @@ async def test_the_search_for_the_ranks_version_ends_where_the_retained_steps_do
     monkeypatch.setattr(PatchSupply, "patch_to", patch_to)
     await run.step("Hba")
     assert awaited == [3]
+
+
+async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_it(jobs, monkeypatch):
+    with short_path() as root:
+        async with Run(root, jobs) as run:
+            head = run.nodes["H"] = await run.enter_async_context(head_of(root, min_interval_s=0.0))
+            run.host = await run.add("host", "far")
+            await run.publish("ab")
+            (root / "backup").write_bytes(backup.create(head.home))
+            arrays = {name: each + (run.random.random(SHAPE) < 0.002) for name, each in run.versions[1].items()}
+            send, sockets = head.driver.peers.run_effect, [run.nodes[name].config.local.socket for name in "ab"]
+            head.driver.peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or send(effect)
+            monkeypatch.setattr(
+                RemoteHead, "keep", keep := create_autospec(RemoteHead.keep, side_effect=RemoteHead.keep)
+            )
+            arguments = row_shards.publish, sockets, arrays, root / "side", 240
+            results = asyncio.ensure_future(asyncio.to_thread(jobs[2].run, *arguments, retry_s=240))
+            await until(lambda: keep.called, 60)
+            await head.stop()
+            calls = keep.call_count
+            await until(lambda: keep.call_count > calls + 1, 60)
+            shutil.rmtree(head.home.root)
+            backup.restore(
+                root / "backup", head.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}}, takes_over=True
+            )
+            run.nodes["H"] = await run.enter_async_context(Single(head.home, schema.Config.load(head.home)).running())
+            assert [(each.version, each.patch_bytes < SIZE / 50) for each in await results] == [(3, True)] * 2
+            served = tensors_of((await run.host.committed("s", 3, 90)).path)
+            assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
+            assert run.snapshots() == [1]

@@ -9,7 +9,12 @@ from support.local_service import STREAM
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.errors import ConnectionLostError, NotPublisherError, NotRunningError
+from patchswarm.daemon.client.errors import (
+    ConnectionLostError,
+    NotPublisherError,
+    NotRunningError,
+    VersionNotRisingError,
+)
 
 
 def test_the_trainer_continues_while_its_snapshot_is_published(publisher, head):
@@ -54,6 +59,26 @@ def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch,
     assert publisher.publish(iter([("x", np.ones(2))]), label="same") == 2
     assert head.labels() == ["same", "same"]
     assert tensors_of(head.path())["x"][2] == np.ones(2).tobytes()
+
+
+def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, monkeypatch):
+    publisher, publish, asked = (
+        Publisher(STREAM, client=head.client, staging=staging, retry_s=60),
+        head.client.publish,
+        [],
+    )
+    publisher.publish({"x": np.zeros(2)})
+    errors = [VersionNotRisingError("taken", newest=4), ConnectionLostError("cut")]
+
+    def replaced(*arguments, **options):
+        asked.append(options["version"])
+        if errors:
+            raise errors.pop()
+        return publish(*arguments, **options)
+
+    monkeypatch.setattr(head.client, "publish", replaced)
+    publisher.publish({"x": np.ones(2)})
+    assert asked == [None, 2, 5]
 
 
 def test_retries_end(tmp_path, monkeypatch):

@@ -1,0 +1,187 @@
+"""Hooks through a restart and a replacement of the head. The daemons are real, and run in the test's event loop."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import time
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from daemon.nodes import Head, free_port, make_member
+from daemon.single import Single, head_of, short_path, until
+from safetensors.numpy import save_file
+from support.trainer_head import tensors_of
+
+from patchswarm import Client, Publisher
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.client.errors import BarrierTimeoutError, NotRunningError
+from patchswarm.daemon.config import schema
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations import miles, openrlhf, slime
+from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
+from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.pki import invites
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.trainer import outage, retry
+from patchswarm.protocol.wire.manifest import Route
+
+
+class Cluster(contextlib.AsyncExitStack):
+    def __init__(self, root):
+        super().__init__()
+        self.root, self.weights = root, {"w": np.random.default_rng(0).integers(0, 256, 400_000, np.uint8)}
+
+    async def start(self, home):
+        return await self.enter_async_context(Single(home, schema.Config.load(home)).running())
+
+    async def add(self, name, *, publishes=False):
+        head = self.head
+        home = make_member(Head(head.home, head.config, head.identity), self.root / name)
+        node = {"site": head.config.node.site, "listen": f"127.0.0.1:{free_port()}", "seeds": [head.config.node.listen]}
+        schema.write(home, {"node": node, "storage": {"slot_dir": "slots", "min_interval_s": 0.0}})
+        if publishes:
+            PublishRight("s", head.driver.node).save(home.keys)
+            invite = invites.create(head.home.invites, ttl_s=600, uses=1, now_s=time.time(), publish="s")
+            invites.redeem(head.home.invites, *invite, Identity.load(home).node_id, now_s=time.time())
+        return await self.start(home)
+
+    def step(self, publisher):
+        self.weights["w"][::1000] += 1
+        return begin(publisher.publish, self.weights)
+
+    async def check(self, host, version):
+        slot = await host.committed("s", version, 60)
+        assert (slot.version, tensors_of(slot.path)["w"][2]) == (version, self.weights["w"].tobytes())
+
+
+@pytest.fixture
+async def cluster(monkeypatch):
+    monkeypatch.setattr(outage, "PAUSE_S", 0.1)
+    monkeypatch.setattr(outage, "_HOOK_RETRY_S", 60.0)
+    with short_path() as root:
+        async with Cluster(root) as cluster:
+            cluster.head = await cluster.enter_async_context(head_of(root, min_interval_s=0.0))
+            monkeypatch.setenv("PATCHSWARM_SOCKET", str(cluster.head.config.local.socket))
+            yield cluster
+
+
+def begin(function, *arguments, **options):
+    return asyncio.ensure_future(asyncio.to_thread(function, *arguments, **options))
+
+
+def hooked(node):
+    """Return a user's publisher after the tutorial has given it to the hooks."""
+    callback = PatchswarmCallback(Publisher("s", client=Client(node.config.local.socket)))
+    FleetRollout("127.0.0.1:1", callback)
+    return callback.publisher
+
+
+def hooks(root):
+    """Return one publish of each hook that needs no framework, by the name of its stream."""
+    for name in ("weight_v000001", "checkpoint-1"):
+        (root / name).mkdir()
+        save_file({"w": np.arange(9)}, root / name / "model.safetensors")
+    folder, state = root / "weight_v000001", SimpleNamespace(global_step=1, is_world_process_zero=True)
+    strategy = SimpleNamespace(save_model=lambda *_: None, is_rank_0=lambda: True)
+
+    def verl():
+        (engine := PatchswarmCheckpointEngine(2**20, is_master=True, stream="verl")).prepare()
+        asyncio.run(engine.send_weights([("w", np.arange(9))]))
+
+    return {
+        "trl": lambda: PatchswarmCallback(Publisher("trl")).on_save(SimpleNamespace(output_dir=root), state, None),
+        "slime": lambda: slime.publish_weights(SimpleNamespace(patchswarm_stream="slime"), folder, []),
+        "miles": lambda: miles.publish_weights(SimpleNamespace(patchswarm_stream="miles"), folder, []),
+        "openrlhf": lambda: openrlhf.publish_saves(strategy, "openrlhf").save_model(None, None, folder),
+        "verl": verl,
+    }
+
+
+async def test_hooks_wait_for_a_stopped_head_and_a_bare_publisher_does_not(cluster, caplog):
+    await cluster.head.stop()
+    calls = {name: begin(call) for name, call in hooks(cluster.root).items()}
+    await until(lambda: caplog.text.count("waiting up to 60 s for the daemon") == len(calls))
+    for impatient in (Publisher("s"), PatchswarmCallback(Publisher("s", retry_s=0)).publisher):
+        with pytest.raises(NotRunningError):
+            impatient.fleet()
+    assert caplog.text.count("waiting up to") == len(calls)
+    head = await cluster.start(cluster.head.home)
+    await asyncio.gather(*calls.values())
+    for name in calls:
+        slot = await head.committed(name, 1)
+        assert (slot.version, tensors_of(slot.path)["w"][2]) == (1, np.arange(9).tobytes())
+
+
+@pytest.mark.parametrize("is_old_home", [False, True])
+def test_a_wrong_address_fails_at_once(tmp_path, monkeypatch, caplog, is_old_home):
+    monkeypatch.setenv("PATCHSWARM_SOCKET", str(tmp_path / "none"))
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "5")
+    calls = hooks(tmp_path)
+    if is_old_home:
+        (tmp_path / "catalog.sqlite").touch()
+        os.utime(tmp_path, (0, 0))
+    for call in (*calls.values(), Publisher("s").fleet):
+        with pytest.raises(NotRunningError):
+            call()
+    assert "waiting" not in caplog.text
+
+
+async def test_the_variable_gives_a_bare_publisher_a_limit(cluster, monkeypatch, caplog):
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.2")
+    await cluster.step(Publisher("s"))
+    await cluster.head.stop()
+    shutil.rmtree(cluster.head.home.root)
+    with pytest.raises(NotRunningError):
+        await cluster.step(Publisher("s"))
+    assert "gave up waiting for the daemon or the head after 0.2 s" in caplog.text
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "-1")
+    with pytest.raises(BadInputError, match="PATCHSWARM_RETRY_S"):
+        Publisher("s")
+
+
+async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(cluster):
+    await cluster.step(publisher := Publisher("s", retry_s=60))
+    short, long = (begin(publisher.wait_fleet, until="committed", hosts=n, timeout_s=s) for n, s in [(2, 1), (1, 60)])
+    await until(lambda: "s" in cluster.head.driver.swarm.reports.observed)
+    await cluster.head.stop()
+    assert not (await asyncio.wait([long], timeout=1))[0]
+    was_waiting, restarted_s = not short.done(), time.monotonic()
+    await cluster.start(cluster.head.home)
+    with pytest.raises(BarrierTimeoutError):
+        await short
+    assert not was_waiting or time.monotonic() > restarted_s + 1
+    await cluster.add("host")
+    assert ((await long).version, (await long).reached) == (1, 1)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("by_token", [False, True], ids=["on-the-head", "by-token"])
+@pytest.mark.parametrize("withheld", ["Serve", "Serve Send"], ids=["announced", "unannounced"])
+async def test_a_version_that_dies_with_the_head_is_published_again(cluster, monkeypatch, caplog, by_token, withheld):
+    monkeypatch.setattr(retry, "_LOST_S", 1.0)
+    monkeypatch.setattr("patchswarm.daemon.service.tensors.remote_head._GOSSIP_S", 2.0)
+    head, host = cluster.head, await cluster.add("host")
+    publisher = await begin(hooked, await cluster.add("trainer", publishes=True) if by_token else head)
+    await cluster.check(host, await cluster.step(publisher))
+    (saved := cluster.root / "backup").write_bytes(backup.create(head.home))
+    await cluster.check(host, await cluster.step(publisher))
+
+    run, is_lost, acknowledged = head.driver.peers.run_effect, retry.Attempts.is_lost, []
+    head.driver.peers.run_effect = lambda effect: type(effect).__name__ in withheld.split() or run(effect)
+    monkeypatch.setattr(retry.Attempts, "is_lost", lambda *both: acknowledged.append(both[1].version) or is_lost(*both))
+    publishing = cluster.step(publisher)
+    await until(lambda: acknowledged, 60)
+    await head.stop()
+    await until(lambda: "waiting up to" in caplog.text, 60)
+    shutil.rmtree(head.home.root)
+    backup.restore(saved, head.home, {}, takes_over=True)
+    await cluster.start(head.home)
+
+    assert (await publishing, acknowledged) == (4, [3, 4])
+    await cluster.check(host, 4)
+    assert publisher.last.ratio > 20
+    await cluster.check(host, await cluster.step(publisher))
+    assert [each.version for each in host.driver.swarm.gossip.routes("s") if each.kind is Route.FULL] == [1]

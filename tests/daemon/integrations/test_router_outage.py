@@ -1,0 +1,179 @@
+"""Rollouts and control calls through an outage of the router, with our client and with those of slime and miles."""
+
+import asyncio
+import contextlib
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from ctypes import CDLL
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from daemon.nodes import free_port
+from daemon.single import until
+from support import hosts
+
+from patchswarm.daemon.client import keepalive
+from patchswarm.daemon.integrations import endpoint, framework_http
+from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
+from patchswarm.daemon.trainer import outage
+
+requests, httpx = pytest.importorskip("requests"), pytest.importorskip("httpx2")
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setitem(globals(), "requests", requests)  # `Engine` has it replaced
+    for module, name in (endpoint, "_RETRY_S"), (outage, "PAUSE_S"), (framework_http, "PAUSE_S"):
+        monkeypatch.setattr(module, name, 0.02)
+
+
+class Router(contextlib.AsyncExitStack):
+    """Echoes a request's number, once `open` is set and the statuses in `refusals` are used up."""
+
+    def __init__(self):
+        super().__init__()
+        self.port, self.open, self.refusals, self.seen, self.transports = free_port(), asyncio.Event(), [], [], []
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.open.set()
+
+    async def __aenter__(self):
+        await self.enter_async_context(RawTestServer(self.answer, port=self.port))
+        self.callback(lambda: [each.abort() for each in self.transports])
+        return self
+
+    async def answer(self, request):
+        self.transports.append(request.transport)
+        self.seen.append(number := (await request.json())["n"])
+        await self.open.wait()
+        body = {"n": number, "weight_version_start": 1, "weight_version_end": 1}
+        return web.json_response(body, status=self.refusals.pop() if self.refusals else 200)
+
+
+async def generate(routers, number):
+    async with routers.connect() as connection:
+        return (await connection.generate("/v1/completions", lambda: {"n": number}, dict)).body["n"]
+
+
+class Engine:
+    """Calls as slime's engine actor does."""
+
+    def call(self, url, number):
+        response = requests.post(url, json={"n": number})
+        response.raise_for_status()
+        return response.json()["n"]
+
+
+@contextlib.asynccontextmanager
+async def clients(router, monkeypatch):
+    """Yield a function for each kind of client, which sends a number and returns the answer's."""
+
+    async def post(client, number):
+        return (await client().post(router.url, json={"n": number})).raise_for_status().json()["n"]
+
+    options = {"timeout": None, "trust_env": False}
+    async with httpx.AsyncClient(**options) as slime, httpx.AsyncClient(**options) as miles:
+        provider, engine = type("Provider", (), {"client": classmethod(lambda _: miles)}), Engine()
+        module = SimpleNamespace(httpx=httpx, _http_client=slime, GeneralHttpClientProvider=provider)
+        for name in ("slime", "miles"):
+            monkeypatch.setitem(sys.modules, f"{name}.utils.http_utils", module)
+        actor = SimpleNamespace(__ray_call__=SimpleNamespace(remote=lambda call, *more: call(engine, *more)))
+        framework_http.protect_engines(SimpleNamespace(rollout_external_engine_addrs=[router.url]), [actor])
+        framework_http.protect_rollouts(SimpleNamespace(sglang_router_ip="127.0.0.1", sglang_router_port=router.port))
+        yield [
+            partial(generate, Endpoint.of(router.url, "", None, 60)),
+            partial(post, lambda: slime),
+            partial(post, provider.client),
+            partial(asyncio.to_thread, engine.call, router.url),
+        ]
+
+
+def send(calls, first=0, **options):
+    return asyncio.gather(*(call(number) for number, call in enumerate(calls, first)), **options)
+
+
+async def test_every_client_waits_out_a_restart_and_says_so(monkeypatch, caplog):
+    async with Router() as router, clients(router, monkeypatch) as calls:
+        await send(calls)
+        await router.aclose()
+        answers, router.refusals = send(calls), [503] * 12
+        await until(lambda: caplog.text.count(f"waiting up to 1800 s for the router at {router.url}") == 4)
+        async with router:
+            assert await answers == [0, 1, 2, 3]
+
+
+async def test_every_client_gives_up_at_the_limit(monkeypatch):
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.1")
+    async with Router() as router, clients(router, monkeypatch) as calls:
+        await send(calls)
+        await router.aclose()
+        errors = await send(calls, return_exceptions=True)
+    assert "no router answered within 0.1 s" in str(errors[0])
+    assert list(map(type, errors)) == [RolloutError, httpx.ConnectError, httpx.ConnectError, requests.ConnectionError]
+
+
+async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answered():
+    async with Router() as router:
+        await generate(known := Endpoint.of(router.url, "", None, 60), 0)
+    known.timeout_s = 1.0
+    answer = asyncio.ensure_future(generate(known, 1))
+    with pytest.raises(RolloutError, match=r"no rollout within 1\.2 s"):
+        await generate(Endpoint.of(router.url, "", None, 1.2), 2)
+    async with router:
+        assert await answer == 1
+
+
+async def test_running_requests_move_to_another_router_once_and_later_ones_stay_there():
+    async with Router() as first, Router() as second:
+        call = partial(generate, Endpoint.of(f"127.0.0.1:1, {first.url}/v1,{second.url}", "", None, 60))
+        first.open.clear()
+        answers = send([call] * 20)
+        await until(lambda: len(first.seen) == 20)
+        await first.aclose()
+        assert await answers == sorted(second.seen) == list(range(20))
+        first.open.set()
+        async with first:
+            assert await call(20) == second.seen[-1] != first.seen[-1]
+            second.refusals = [503]
+            assert await call(21) == first.seen[-1]
+
+
+@pytest.mark.extended
+def test_a_power_cut_is_noticed_but_a_long_silence_is_no_fault(monkeypatch, caplog):
+    if lacking := hosts.missing():
+        pytest.skip(f"needs {lacking}")
+    faster = {socket.TCP_KEEPIDLE: 1, socket.TCP_KEEPINTVL: 1, socket.TCP_USER_TIMEOUT: 1500}
+    options = [(level, name, faster.get(name, value)) for level, name, value in keepalive.SOCKET_OPTIONS]
+    for module in (keepalive, framework_http):
+        monkeypatch.setattr(module, "SOCKET_OPTIONS", options)
+
+    def ip(line):
+        subprocess.run(["ip", *line.split()], env={"PATH": hosts._PATH}, check=True)
+
+    async def scenario():
+        async with Router() as router, clients(router, monkeypatch) as calls:
+            await send(calls)
+            router.open.clear()
+            answers = send(calls, 4)
+            await until(lambda: len(router.seen) == 8)
+            await asyncio.wait([answers], timeout=3)
+            assert (len(router.seen), "waiting" in caplog.text) == (8, False)
+            ip("link set lo down")  # no packet arrives, not even a reset
+            try:
+                await until(lambda: caplog.text.count("waiting up to") == 4, 40)
+            finally:
+                ip("link set lo up")
+                router.open.set()
+            assert await answers == [4, 5, 6, 7]
+
+    def in_own_network():
+        assert CDLL(None).unshare(hosts._CLONE_NEWNET) == 0
+        ip("link set lo up")
+        asyncio.run(scenario())
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(in_own_network).result()
