@@ -133,6 +133,8 @@ spec:
         - {protocol: TCP, port: 7340}
     - from: # the gateway has no token here, so only the router may call it
         - podSelector:
-            matchLabels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: head}
+            matchLabels: {app.kubernetes.io/name: patchswarm}
+            matchExpressions:
+              - {key: app.kubernetes.io/component, operator: In, values: [head, route]}
       ports:
         - {protocol: TCP, port: 9000}
