@@ -241,7 +241,8 @@ class TrainerNode:
         if failed:
             self._driver.give_up(pending.attempt)
         await finish(asyncio.to_thread(rewind))
-        if self.may_use_ram:
+        may_have_no_rank = baseline.is_empty and len(grant.nodes) > 1 and grant.nodes[0] == self._driver.node
+        if self.may_use_ram and not may_have_no_rank:
             with going_on("no room was made for the share"):
                 await self._context.ram.claim(baseline.place, *baseline.sizes(layout.layout.size, len(grant.nodes)))
         await finish(asyncio.to_thread(prepare))
