@@ -7,6 +7,7 @@ from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said, set_mirror
 from daemon.sharded.conftest import Cluster
+from local_fleet import Node
 from support.checkpoints import files_of
 from support.released import FIFTH, released_command
 
@@ -50,3 +51,25 @@ def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
         host.stop()
         isolated.start()  # with the key that the released head gave it
         fleet.check(isolated, "qwen", 3, latest)
+
+
+def test_a_released_host_follows_a_replacement_while_the_old_head_returns(root, tmp_path):
+    steps, backup = checkpoints(tmp_path), root / "backup"
+    (root / "mirror").mkdir()
+    with Fleet(root) as fleet:
+        old, new = fleet.nodes["head"], fleet.nodes["new"] = Node(root, "head", "a"), Node(root, "new", "a")
+        old.command("init", "--site", "a", "--listen", old.address, "--mirror", f"file://{root}/mirror")
+        old.start()
+        (host := add(fleet, "host", released_command(FIFTH))).start()
+        old.publish(folder := next(steps), "qwen")
+        fleet.check(host, "qwen", 1, files_of(folder))
+        old.command("backup", backup)
+        old.publish(next(steps), "qwen")
+        old.kill()
+
+        new.command("restore", backup, "--listen", new.address)
+        new.start()
+        assert "this head was replaced" in old.command("daemon", expect=8).stderr
+        assert new.publish(folder := next(steps), "qwen")["version"] == 3
+        fleet.check(host, "qwen", 3, files_of(folder))
+        assert "fence: on" in new.command("status").stdout

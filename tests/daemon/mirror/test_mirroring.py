@@ -417,7 +417,8 @@ async def test_a_restart_copies_only_what_is_not_there_yet(root, place, monkeypa
     true_put = writer.Bucket.put
 
     async def counted(bucket, path, data, **options):
-        put.append(path.rpartition("/")[2])
+        if not path.startswith(("state/", "addresses/")):
+            put.append(path.rpartition("/")[2])
         await true_put(bucket, path, data, **options)
 
     monkeypatch.setattr(writer.Bucket, "put", counted)
@@ -431,7 +432,7 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
     async def forever(*_, **__):
         await asyncio.Event().wait()
 
-    for name in ("get", "put", "sizes"):
+    for name in ("get", "put", "sizes", "revision"):
         monkeypatch.setattr(writer.Bucket, name, forever)
     head_home, head_config = a_head(root, Place(root, "s3://nowhere/at-all"))
     async with Single(head_home, head_config).running() as head:
@@ -682,11 +683,11 @@ async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, plac
         raise bucket.AccessDeniedError(f"{path}: 403")
 
     head, _ = await with_one_version(root, place)
-    before = place.files
+    before = place.chunks, place.list.read_bytes()
     monkeypatch.setattr(bucket.Bucket, "get", denied)
     async with Single(*head).running() as running:
         await until(lambda: has_problem(running, "not mirrored") and has_problem(running, "403"))
-    assert place.files == before
+    assert (place.chunks, place.list.read_bytes()) == before
 
 
 # -- mistakes ------------------------------------------------------------------------------------------------
