@@ -394,7 +394,7 @@ class Directories:
         """Give files of a directory new inodes, because a reader may have the old ones mapped. Raises NoSpaceError."""
         found.mapped.close()  # or the old inodes would keep their space
         try:
-            renew_inodes(self._files, found.path, found.layout, numbers)
+            renew_inodes(self._files, found.path, found.layout, numbers, sync=self.is_durable)
         finally:
             found.mapped = self._mapped(found.path, found.layout)
 

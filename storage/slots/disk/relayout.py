@@ -15,7 +15,7 @@ import numpy as np
 from ....protocol.wire.layout import BLOCK_BYTES, File, Layout, match_regions
 from ...checkpoint.mapped_files import MappedFiles, RegionTable
 from ...errors import NoSpaceError, SlotDamagedError
-from ...files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
+from ...files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, sync_folder, write_at
 from ...parallel import for_each
 from ...verify import ByteSource, FileSource
 from .journal import WHOLE, Journal, Touched, undo_difference
@@ -246,10 +246,11 @@ def _runs(file: File, match: Sequence[int], table: RegionTable) -> Iterator[tupl
         yield run
 
 
-def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterable[int]) -> None:
+def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterable[int], *, sync: bool = False) -> None:
     """Replace files with copies of themselves, so that later writes do not reach readers that still map them.
 
     It copies one file at a time, so it needs room for the largest. After a NoSpaceError, some may have been replaced.
+    With `sync`, each copy is durable before it replaces its file.
     """
     fresh = directory / FRESH_NAME
     same = MappedFiles(directory, layout, files, writable=False)
@@ -259,6 +260,9 @@ def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterabl
             _allocate(files, fresh / "copy", layout.files[number].size)
             for piece in _cut(fresh / "copy", number, [(0, layout.files[number].size)]):
                 _copy(files, same, *piece)
+            if sync:
+                with named(directory):
+                    sync_folder(files, fresh / "copy")
             files.rename(fresh / "copy", directory / layout.files[number].path)
             same.close()  # frees the old inode
     finally:
