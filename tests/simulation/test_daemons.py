@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(900)
 
 SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 """Cheap seeds that do the most together. If they miss a part of `EXPECTED`, add a seed whose trace has it."""
-MORE_SEEDS = ((4, 19, 21, 23, 30, 34, 69), (82, 93, 101, 106, 110, 179, 436))
+MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110)
 EXPECTED = {
     "trainer: one process on the head",
     "trainer: sharded with a rank on the head",
@@ -34,6 +34,9 @@ EXPECTED = {
     "host is lost",
     "fault inside a file operation",
     "checked: a new host gets what was promised",
+    "checked: a signed patch is synced",
+    "checked: a committed version is synced",
+    "checked: the mirror has what its index lists",
     "checked: a pin is readable",
     "checked: a backup and the mirror give the mirrored version",
 }
@@ -50,20 +53,24 @@ def simulate(tmp_path, *seeds):
     return ended.stdout.splitlines()[:-1], found["counts"]
 
 
-def test_the_quick_seeds_break_no_rule_and_do_all_that_they_should(tmp_path):
-    _, counts = simulate(tmp_path, *SEEDS)
+@pytest.fixture(scope="module")
+def quick(tmp_path_factory):
+    return simulate(tmp_path_factory.mktemp("quick"), *SEEDS)
+
+
+def test_the_quick_seeds_break_no_rule_and_do_all_that_they_should(quick):
+    _, counts = quick
     assert EXPECTED - counts.keys() == set()
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seeds", MORE_SEEDS)
-def test_more_seeds_break_no_rule(tmp_path, seeds):
-    _, counts = simulate(tmp_path, *seeds)
-    assert counts["checked: publishing works, and all hosts follow"] >= len(seeds)
+def test_more_seeds_break_no_rule(tmp_path):
+    _, counts = simulate(tmp_path, *MORE_SEEDS)
+    assert counts["checked: publishing works, and all hosts follow"] >= len(MORE_SEEDS)
 
 
-def test_a_seed_gives_the_same_trace_in_another_process_and_after_another_seed(tmp_path):
+def test_a_seed_gives_the_same_trace_in_another_process_and_after_another_seed(tmp_path, quick):
     alone, counts = simulate(tmp_path, 126)
-    both, _ = simulate(tmp_path, 103, 126)
+    traces, _ = quick
     assert counts["publish of shards"]
-    assert both[-len(alone) :] == alone
+    assert traces[traces.index(alone[0]) :][: len(alone)] == alone

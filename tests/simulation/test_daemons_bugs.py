@@ -1,19 +1,15 @@
-"""The ways in which 0.4.0 lost versions are put back, one at a time, and the simulator has to find each.
-
-The search runs as a program of its own, because a seed can be repeated only with a fixed PYTHONHASHSEED.
-"""
+"""The ways in which 0.4.0 lost versions are put back, one at a time, and the simulator has to find each."""
 
 import itertools
-import os
-import subprocess
 import sys
 from functools import partial
 
 import pytest
 from daemon_simulator import operations as do
-from daemon_simulator.runner import ENVIRONMENT, Run, run_all
+from daemon_simulator.runner import Run, run_all
 from daemon_simulator.scenario import Kind, Scenario
 from daemon_simulator.story import plot
+from simulation import worker
 
 from patchswarm.daemon.admin.copies import Copies
 from patchswarm.daemon.mirror import service
@@ -149,25 +145,25 @@ def search(put_back):
         fits = put_back(patch)
     seeds = (*range(first, SEEDS), *range(first))
     fitting = (seed for seed in seeds if fits(Scenario.of(seed), [step.operation for step in plot(seed)]))
+    tried = []
     for seed in itertools.islice(fitting, TRIES):
         (broken,) = run_all([Run(seed, prepare=partial(put_back, pytest.MonkeyPatch()))])
-        print(f"{put_back.__name__}: seed {seed}: {broken.violation or 'passes'}", flush=True)
-        if broken.rule == rule:
+        tried.append(f"seed {seed}: {broken.violation or 'passes'}")
+        if broken.rule in (rule, "durable"):  # the audit may see a loss before it happens
             (sound,) = run_all([Run(seed)])
-            return sound.violation and f"it also fails without the bug: {sound.violation}"
-    return "no fitting seed has found the bug"
+            return sound.violation and f"it also fails without the bug: {sound.violation}", tried
+    return "no fitting seed has found the bug", tried
+
+
+simulator = worker.fixture(__file__)
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("put_back", BUGS)
 @pytest.mark.timeout(900)
-def test_a_seed_fails_with_the_bug_and_passes_without_it(put_back):
-    environment = os.environ | ENVIRONMENT | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    assert (
-        subprocess.run([sys.executable, "-P", __file__, put_back.__name__], env=environment, check=False).returncode
-        == 0
-    )
+def test_a_seed_fails_with_the_bug_and_passes_without_it(simulator, put_back):
+    assert not simulator(put_back.__name__)
 
 
 if __name__ == "__main__":
-    sys.exit(search(globals()[sys.argv[1]]) or 0)
+    worker.serve(lambda name: search(globals()[name]), sys.argv[1:])

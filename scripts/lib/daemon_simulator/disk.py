@@ -43,6 +43,19 @@ Key = tuple[int, int]  # the real device and inode number
 Table = dict[Key, tuple["Disk", Inode]]
 
 
+class Observer:
+    """Hears of each "sync", "removal" and "rename" on a disk, and of each commit of a catalog."""
+
+    def before(self, what: str, path: str, target: str = "") -> None:
+        """Hear of an operation that is about to happen."""
+
+    def after(self, what: str, path: str, target: str = "") -> None:
+        """Hear of an operation that has happened."""
+
+    def committed(self, database: sqlite3.Connection, *, is_synced: bool) -> None:
+        """Hear of a transaction that has ended."""
+
+
 class Disk:
     """The file system below `root`. `operations` counts its changes and syncs."""
 
@@ -56,6 +69,9 @@ class Disk:
         self.journal: deque[Change] = deque(maxlen=0 if in_memory else _JOURNAL_CHANGES)
         self.databases: list[sqlite3.Connection] = []
         self.synced_wal_bytes: dict[str, int] = {}
+        self.unsynced_names: dict[int, int] = {}
+        """The inodes that have no synced name, with their folders. As in POSIX, only that folder's sync counts."""
+        self.observer = Observer()
         self._table = table
         self._numbers = itertools.count(1)
         self._trigger: tuple[int, Callable[[str], object] | None] = (0, None)
@@ -68,6 +84,19 @@ class Disk:
     def after(self, operations: int, callback: Callable[[str], object] | None) -> None:
         """Let so many operations pass, and call back just before the next with its name. The callback may raise."""
         self._trigger = (self.operations + operations, callback)
+
+    def has(self, path: str) -> bool:
+        """Return whether a path exists on this disk."""
+        return self._inode(path) is not None
+
+    def durable(self, path: str, names: int = 1) -> bytes | None:
+        """Return a file's synced contents, or None unless the last so many names of its path are synced too."""
+        found = self._inode(path)
+        for _ in range(names if found and self.unsynced_names else 0):
+            if (inode := self._inode(path)) is None or inode.number in self.unsynced_names:
+                return None
+            path = path.rpartition("/")[0]
+        return bytes(found.synced) if found else None
 
     def capture(self, rng: random.Random | None, *, lose_all: bool = False) -> Image:
         """Return what kill -9 would leave now, or with `rng` a power cut. The disk stays as it is."""
@@ -90,6 +119,7 @@ class Disk:
             remove_tree(Files(), path)
         self.used_bytes = 0
         self.synced_wal_bytes.clear()
+        self.unsynced_names.clear()
         self.journal.clear()
         self.journal.extend(image.journal)
         self._write(str(self.root), image.root, image)
@@ -101,6 +131,7 @@ class Disk:
 
     def sync(self) -> None:
         """Make everything durable, as the kernel does by itself in time. This reads every file."""
+        self.unsynced_names.clear()
         self.journal.clear()
         for path in self.root.rglob("*"):
             found = os.lstat(path)
@@ -144,6 +175,13 @@ class Disk:
         synced = bytearray(data[: self.synced_wal_bytes.get(str(path))])
         inode = Inode(next(self._numbers), found.st_mtime_ns, found.st_ctime_ns, synced=synced)
         return Saved(inode, found.st_mode, data, is_tracked=False)
+
+    def _inode(self, path: str) -> Inode | None:
+        try:
+            disk, inode = self._table[_key(os.lstat(path))]
+        except (OSError, KeyError):
+            return None
+        return inode if disk is self else None
 
     def _scan(self, path: str, image: Image) -> int:
         saved = self.save(path, os.lstat(path))
@@ -251,6 +289,7 @@ class Disks:
         inode = disk.track(found := os.lstat(path))
         inode.synced += _contents(path, found)
         disk.journal.append(Change([(folder, name, 0)]))
+        disk.unsynced_names[inode.number] = folder
         return result
 
     def _open(self, real: Call, path: AnyPath, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
@@ -269,7 +308,11 @@ class Disks:
         self._create(_at(path, options.get("dir_fd")), partial(real, target, path, *args, **options))
 
     def _remove(self, real: Call, path: AnyPath, *, dir_fd: int | None = None) -> None:
-        self._replace_entry("remove", _at(path, dir_fd), partial(real, path, dir_fd=dir_fd), [])
+        if entry := self._entry(name := _at(path, dir_fd)):
+            entry[0].observer.before("removal", name)
+        self._replace_entry("remove", name, partial(real, path, dir_fd=dir_fd), [])
+        if entry:
+            entry[0].observer.after("removal", name)
 
     def _rename(self, real: Call, old: AnyPath, new: AnyPath, **folders: int) -> None:
         old, new = _at(old, folders.get("src_dir_fd")), _at(new, folders.get("dst_dir_fd"))
@@ -282,12 +325,20 @@ class Disks:
             os.stat(Path(new).parent)
             raise OSError(errno.EXDEV, os.strerror(errno.EXDEV), old)
         assert source is not None
+        assert target is not None
+        disk, replaced = source[0], self._find(new, follow=False)
+        disk.observer.before("rename", old, new)
         before = [(source[1], source[2], moved[1].number)] if moved else []
         self._replace_entry("rename to", new, partial(real, old, new), before)
         if moved:
             _touch(moved[1])
+            if replaced and replaced[1].number not in disk.unsynced_names:
+                disk.unsynced_names.pop(moved[1].number, None)
+            elif source[1] != target[1] or not Path(new).is_dir():  # a slot is found under either name
+                disk.unsynced_names[moved[1].number] = target[1]
         else:
-            source[0].journal.clear()  # the rename of an untracked file cannot be undone, so nothing before it can
+            disk.journal.clear()  # the rename of an untracked file cannot be undone, so nothing before it can
+        disk.observer.after("rename", old, new)
 
     def _replace_entry(self, what: str, path: str, call: Call, before: list[tuple[int, str, int]]) -> None:
         """Make a call that takes away whatever is at `path`, and journal it together with `before`."""
@@ -348,12 +399,15 @@ class Disks:
         disk, inode = tracked
         path = os.readlink(f"/proc/self/fd/{fd}")
         disk.begin(f"sync {path.rpartition('/')[2]}")
+        disk.observer.before("sync", path)
         if stat.S_ISDIR(found.st_mode):
             disk.journal.clear()
+            disk.unsynced_names = {each: at for each, at in disk.unsynced_names.items() if at != inode.number}
         elif not disk.in_memory:
             start = inode.clean_bytes if path.endswith(_NEVER_MAPPED) else 0
             inode.synced[start:] = _contents(f"/proc/self/fd/{fd}", found, start)
             inode.clean_bytes = found.st_size
+        disk.observer.after("sync", path)
 
     def _connect(self, real: Call, path: AnyPath, **options: Any) -> Any:
         if not (entry := self._entry(_at(path))):
@@ -434,6 +488,8 @@ class _Database(sqlite3.Connection):
                 self.execute("PRAGMA wal_checkpoint(TRUNCATE)")
             elif self._is_durable:
                 self._disk.synced_wal_bytes[self._wal] = size_bytes
+        if self._wal.endswith("catalog.sqlite-wal"):
+            self._disk.observer.committed(self, is_synced=self._is_durable)
 
     def close(self) -> None:
         with suppress(ValueError):

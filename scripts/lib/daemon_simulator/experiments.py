@@ -69,6 +69,7 @@ def check_repair(fleet: Fleet, trainer: Trainer) -> None:
     world, host = fleet.world, fleet.world.random.choice(fleet.hosts)
     host.disk.sync()
     host.kill()
+    fleet.audit.of[host].is_damaged = True
     if engine := host.process("engine"):
         world.scheduler.end(engine)
     for path in (*sorted(host.home.glob("slots/*/*/*.safetensors")), *sorted(host.home.glob("chunks/??/*"))):

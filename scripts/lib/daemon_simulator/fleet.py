@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from . import engine, weights
+from .audit import Audit
 from .bucket import URL, Store
 from .history import History
 from .machine import Machine, Role
@@ -25,7 +26,9 @@ class Fleet:
 
     def __init__(self, world: World, store: Store) -> None:
         self.world, self.store, self.history = world, store, History(world)
-        self.head = head = Machine(world, Role.HEAD)
+        self.audit = Audit(world, self.history)
+        vars(store)["objects"] = self.audit.mirror
+        self.head = head = self.audit.watch(Machine(world, Role.HEAD))
         self.machines = [head]
         self.is_untroubled = True
         """Whether nothing has happened yet that would excuse a failed publish."""
@@ -55,17 +58,21 @@ class Fleet:
             self.world.fail("progress", f"{arguments[0]} fails on {machine}: {process.error}")
         return process.output.strip()
 
-    def join(self, role: Role = Role.HOST, *, on_demand: bool | None = None) -> Machine | None:
-        """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`."""
-        world, machine = self.world, Machine(self.world, role)
+    def join(self, role: Role = Role.HOST, *, on_demand: bool | None = None, settings: str = "") -> Machine | None:
+        """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`.
+
+        `settings` are further lines for [storage].
+        """
+        world, machine = self.world, self.audit.watch(Machine(self.world, role))
         site = world.random.choice("ab") if role is Role.HOST and world.scenario.has_two_sites else "a"
         machine.is_on_demand = role is Role.HOST and (world.chance(0.7) if on_demand is None else on_demand)
         options = ["--site", site, *(["--rebuild", "on_demand"] if machine.is_on_demand else [])]
         if machine.command("join", self._token, "--listen", f"{machine.host.address}:7340", *options).code:
             machine.destroy()
+            del self.audit.of[machine]
             return None
         world.count(f"{role} joins", f"{machine} {' '.join(options)}")
-        self._configure(machine)
+        self._configure(machine, settings)
         self.machines.append(machine)
         self.start(machine)
         return machine
@@ -94,6 +101,7 @@ class Fleet:
         machine.destroy()
         self.machines.remove(machine)
         self.history.forget(machine)
+        del self.audit.of[machine]
         if self.machines == [self.head]:
             self.world.count("only the head is left")
 
@@ -106,7 +114,7 @@ class Fleet:
 
     def restore(self) -> None:
         """Make a new head at the address of the removed one, from any of the backups."""
-        self.head = Machine(self.world, Role.HEAD, self.head.host.address)
+        self.head = self.audit.watch(Machine(self.world, Role.HEAD, self.head.host.address))
         backup = self.world.random.choice(self.backups)
         self.machines.insert(0, self.head)
         self.require(self.head, "restore", backup)
@@ -117,6 +125,8 @@ class Fleet:
         """Read and check a version, by default the node's current one. Return its number, or 0 if that fails."""
         shutil.rmtree(out := self.world.folder / "pulled", ignore_errors=True)
         if (found := machine.ask(lambda client: client.pull(STREAM, out, version), 60)) is None:
+            if "differs from the published" in machine.failure and not self.audit.of[machine].is_damaged:
+                self.world.fail("bytes", f"{machine}: {machine.failure}")  # the client has compared the digests
             return 0
         if version is None:
             self.history.commit(machine, found.version)
@@ -125,9 +135,9 @@ class Fleet:
         self.world.count("pull by number" if version else "pull", f"{machine}, version {found.version}")
         return found.version
 
-    def _configure(self, machine: Machine) -> None:
+    def _configure(self, machine: Machine, settings: str = "") -> None:
         scenario, path = self.world.scenario, machine.home / "config.toml"
-        text = path.read_text()
+        text = path.read_text().replace("\n[storage]\n", f"\n[storage]\n{settings}")
         if scenario.retain_versions:
             text = text.replace("\n[storage]\n", f"\n[storage]\nretain_versions = {scenario.retain_versions}\n")
         if machine.role is Role.HEAD:

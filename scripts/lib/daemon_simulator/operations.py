@@ -53,6 +53,7 @@ def roll_back(fleet: Fleet, _trainer: Trainer) -> None:
     if result := head.ask(lambda client: client.rollback(STREAM, to, label=label)):
         fleet.world.count("rollback to a pin" if pinned else "rollback", f"version {result.version} is {to}")
         history.acknowledge(result, label)
+        fleet.audit.acknowledged(head, result.version)
     elif pinned and fleet.is_untroubled:
         fleet.world.fail("pin", f"a rollback to a pin fails without any fault: {head.failure}")
     else:

@@ -18,7 +18,7 @@ from .machine import Machine, Role
 from .ranks import RANK, Group, Rank
 from .scenario import STREAM, Kind
 from .scheduler import Process
-from .weights import Model, Weights, checkpoint
+from .weights import Model, Tree, Weights, checkpoint
 
 _PUBLISH_S: Final = 180.0
 _LINGER_S: Final = 8
@@ -33,6 +33,10 @@ class Trainer:
         self.nodes: list[Machine] = []
         self.failure = ""
         """Why the last publish failed."""
+        self.last: PublishResult | None = None
+        self.saves_files: bool | None = None
+        """Whether a single rank publishes a directory instead of tensors. None leaves that to chance."""
+        self.side_files: Tree = {}
         self._kind = world.scenario.kind
         self._token = fleet.require(fleet.head, "invite", "--publish", STREAM) if self._kind is Kind.TOKEN else ""
         self._jobs, self._job = itertools.count(1), ""
@@ -56,7 +60,7 @@ class Trainer:
             others = [each for each in others if each in fleet.machines]
             kept = [each for each in others if len(others) > 2 or self._world.chance(0.5)]
             size = self._world.random.choice((1, 1, 1, 2))
-            self.start_job([*kept[:size], *(self._new_node() for _ in range(size - len(kept)))])
+            self.start_job([*kept[:size], *(self.new_node() for _ in range(size - len(kept)))])
         self.failure = "the trainer cannot start"
         return bool(self.nodes) and all(each.host.is_on for each in self.nodes)
 
@@ -110,7 +114,7 @@ class Trainer:
         label = history.attempt(self.model.weights)
         if len(nodes) > 1:
             how, ranks = "shards", self._start_ranks(label)
-        elif self._has_saved_files != world.chance(0.1):
+        elif self._has_saved_files != world.chance(0.1) if self.saves_files is None else self.saves_files:
             how, ranks = "files", [self._start_saved(label)]
         else:
             how, ranks = "tensors", self._start_ranks(label)
@@ -124,13 +128,16 @@ class Trainer:
             return 0
         world.count(f"publish of {how}", f"version {result.version}, {result.patch_bytes} bytes")
         history.acknowledge(result, label)
+        self._fleet.audit.acknowledged(self._fleet.head, result.version)
+        self.last = result
         self._published = result.version, [node.host.boots if node.host.is_on else -1 for node in nodes]
         if self._kind is Kind.SINGLE:
             history.commit(nodes[0], result.version)
         return int(result.version)
 
-    def _new_node(self) -> Machine:
-        self._fleet.machines.append(node := Machine(self._world, Role.TRAINER))
+    def new_node(self) -> Machine:
+        """Add an empty machine for `start_job`."""
+        self._fleet.machines.append(node := self._fleet.audit.watch(Machine(self._world, Role.TRAINER)))
         node.is_scheduled = True
         return node
 
@@ -155,7 +162,7 @@ class Trainer:
 
     def _start_saved(self, label: str) -> Process:
         world, history, node = self._world, self._fleet.history, self.nodes[0]
-        history.files[label] = checkpoint(self.model.weights)
+        history.files[label] = checkpoint(self.model.weights) | self.side_files
         for name, data in history.files[label].items():
             (self._saved / name).unlink(missing_ok=True)
             (self._saved / name).write_bytes(data)

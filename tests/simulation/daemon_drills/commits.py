@@ -1,0 +1,108 @@
+"""Hosts commit steps and rebuild their files, and lose power or room meanwhile."""
+
+from daemon_simulator.scenario import STREAM, Kind
+
+from .stage import drill, fill_disk, slot_files
+
+
+@drill("on_demand", True, retain_versions=1)
+@drill("each_step", False, kind=Kind.SHARDED, retain_versions=1)
+def a_host_catches_up_and_loses_power_alone(s, on_demand):
+    s.publish()
+    host = s.host(on_demand)
+    s.cut_power(host)
+    s.publish(3)
+    host.start()
+    s.follow(host, 10)
+    s.isolate(host)
+    s.reboot(host)
+    s.sleep(14)  # retention and the sweep must spare the pending steps
+    assert s.read(host) == 4, host.failure
+
+
+@drill("in_place", 0.02)
+@drill("into_a_new_copy", 0.3)
+def a_rebuild_of_the_only_copy_is_interrupted(s, share):
+    s.publish(2)
+    host = s.host_without_a_snapshot()
+    s.publish(2, share)  # some elements change twice
+    s.follow(host)
+    s.lose(s.head)
+    crashes = s.crashes(host, lambda: s.expect(host, 4))
+    written = max(number for number, (what, *_) in enumerate(crashes) if what.endswith(".safetensors"))
+    for crash in (crashes[1], *crashes[written::3]):
+        s.rewind(host, crash, 4)
+        s.reboot(host, keeps_names=True)
+        assert s.read(host) == 4, host.failure
+    if share < 0.1:
+        assert any("journal" in what for what, *_ in crashes), "the rebuild was not in place"
+        s.rewind(host, crashes[written], 4)
+        host.disk.sync()
+        host.start()
+        assert s.read(host, 2) == 2, host.failure
+        for _ in s.sweep(host, lambda: s.read(host), fill_disk, 5, ("write",)):
+            s.fleet.heal()
+            s.expect(host, 4)
+            s.rewind(host, crashes[0], 4)
+            host.start()
+
+
+@drill("two_slots", "", has_small_chunks=True)
+@drill("one_slot", "slots = 1\n", has_small_chunks=True)
+def a_host_is_killed_or_fills_its_disk_in_a_step(s, settings):
+    s.publish()
+    host = s.host(on_demand=False, settings=settings)
+
+    def step():
+        s.publish(share=0.1)
+        s.sleep(1.5)
+
+    for fault, stride in (type(host).kill, 9), (fill_disk, 12):
+        for _ in s.sweep(host, step, fault, stride):
+            s.fleet.heal()
+            s.follow(host, 20)
+            assert s.read(host) == s.history.latest, host.failure
+    assert not s.counts["log: wrong blocks"]
+
+
+@drill(window=8, retain_versions=1)
+def pending_steps_outlast_a_full_disk_and_a_change_of_settings(s):
+    s.publish()
+    host = s.host()
+    s.publish(4)
+    s.until(lambda: host.status().files.version > 2, 3)  # a long chain is applied without a reader
+    s.expect(host, 5)
+    s.publish()
+    s.follow(host)
+    fill_disk(host)
+    s.publish(share=0.6)
+    s.sleep(11)
+    s.fleet.heal()
+    s.follow(host, 15)
+    assert s.read(host) == 7
+    s.publish()
+    s.follow(host)
+    assert host.status().files.pending_steps
+    s.lose(s.head)
+    s.excuse(host)
+    s.reconfigure(host, 'rebuild = "on_demand"', 'rebuild = "each_step"')
+    assert s.read(host) == 8, host.failure
+
+
+@drill(model_bytes=9 << 20, cores=2)
+def files_of_several_blocks_are_copied_patched_and_repaired(s):
+    s.publish(2, 0.001)
+    source = s.host(on_demand=False)
+    s.sleep(2)
+    s.damage(source, slot_files(source, "v*")[:1])
+    host = s.fleet.join(on_demand=True)
+    with s.watching(host, lambda _: s.cut_power(host, keeps_names=True), ("rename to model",)):
+        s.until(lambda: not host.is_up, 20)
+    s.publish(share=0.001)
+    host.start()
+    s.expect(host, 3)
+    s.expect(source, 3)
+    s.lose(source)
+    s.damage(host, slot_files(host))
+    assert [(each.bad, each.left) for each in s.call(host, "verify", STREAM, repair=True)] == [(2, 0)]
+    assert s.fleet.pull(host, 2) == 2, host.failure

@@ -1,0 +1,77 @@
+"""Sharded and scheduled trainers lose ranks, shares and nodes."""
+
+from functools import partial
+
+from daemon_simulator import experiments
+from daemon_simulator.scenario import STREAM, Kind
+
+from patchswarm.daemon.client.client import Client
+
+from .stage import drill, fill_disk
+
+
+@drill(kind=Kind.SHARDED, has_small_chunks=True, has_ram=False, retain_versions=1)
+def shares_outlast_failed_publishes_damage_and_power_cuts(s):
+    s.publish(2)
+    node = s.trainer.nodes[1]
+    with s.watching(node, lambda _: s.world.scheduler.end(node.process("rank")), ("create pending",)):
+        assert not s.try_to_publish()
+    s.publish()
+    s.publish()
+    for machine in s.fleet.machines:
+        s.cut_power(machine)
+    node.start()
+    s.sleep(14)  # it must keep its chunks, although it may not know that they are signed
+    s.head.start()
+    host = s.host()
+    s.publish()
+    s.damage(node, (node.home / "slots/.shares" / STREAM).glob("*"))
+    s.expect(host, s.publish(), 3)
+    assert s.roll_back(5).ratio > 8
+    s.expect(host, s.publish(), 3)
+
+
+@drill(kind=Kind.TOKEN, retain_versions=1)
+def a_requeued_job_supersedes_the_old_one_and_needs_the_hosts(s):
+    s.trainer.start_job([old := s.trainer.new_node()])
+    s.publish(2)
+    host = s.host()
+    s.trainer.start_job([s.trainer.new_node(), s.trainer.new_node()])
+    s.expect(host, s.publish(), 3)
+    s.reboot(s.head)
+    publish = partial(Client(old.socket).publish, s.world.folder / "checkpoint", stream=STREAM)
+    assert old.wait(s.world.spawn(old.host, "rank", publish, PATCHSWARM_JOB="job-1"), 60).code
+    assert "superseded" in old.failure
+    s.lose(old, host)
+    s.sleep(8)
+    s.publish(share=0.03)
+    s.trainer.end_job()
+    assert s.counts["train exits with 10"] == 2
+    experiments.check_promise(s.fleet, s.trainer)
+
+
+@drill(kind=Kind.TOKEN, retain_versions=1)
+def steps_outlast_their_trainer_on_the_head_or_are_skipped(s):
+    s.trainer.start_job([s.trainer.new_node()])
+    s.publish()
+    host = s.host()
+    fill_disk(host)
+    s.publish()
+    s.sleep(2)
+    s.trainer.end_job()
+    s.lose(*(each for each in s.fleet.machines if each.is_scheduled))
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish()
+    s.sleep(4)
+    kept = s.trainer.model.weights
+    s.cut_power(host)
+    s.publish(share=3)  # too large for the head to keep
+    s.lose(node)
+    s.reboot(s.head)
+    s.fleet.heal()
+    s.expect(host, 3)
+    s.trainer.model.weights = kept
+    s.trainer.start_job([s.trainer.new_node()])
+    s.expect(host, s.publish(), 5)
+    s.trainer.end_job()
+    assert s.counts["train exits with 0"]
