@@ -70,6 +70,7 @@ def test_a_released_host_follows_a_replacement_while_the_old_head_returns(root, 
         new.command("restore", backup, "--listen", new.address)
         new.start()
         assert "this head was replaced" in old.command("daemon", expect=8).stderr
-        assert new.publish(folder := next(steps), "qwen")["version"] == 3
+        folder = next(steps)
+        assert new.publish(folder, "qwen")["version"] == 3
         fleet.check(host, "qwen", 3, files_of(folder))
         assert "fence: on" in new.command("status").stdout

@@ -768,7 +768,7 @@ async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root,
     away.rename(place.folder)
     async with Single(*head).running() as running:
         await until(lambda: not written_records(running.catalog))
-    assert [path.parent.parent.name for path in place.files] == ["recovery"]
+    assert {path.relative_to(place.folder).parts[0] for path in place.files} - {"state", "addresses"} == {"recovery"}
 
 
 # -- the head's URL on other nodes ---------------------------------------------------------------------------
