@@ -19,8 +19,8 @@ from ...protocol.swarm.holdings import Holdings
 from ...storage.catalog.database import Catalog
 from ...storage.files import Files
 from ...storage.slots.manager import Slot
-from ..client.errors import UnavailableError
 from ..config.home import RESTORED
+from ..errors import UnreachableError
 from ..net.driver import SwarmDriver
 from ..replica.patch_supply import STALL_S
 from ..replica.replica import Replica
@@ -62,16 +62,16 @@ class Backup(msgspec.Struct, frozen=True):
         return f"the backup of {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(self.made_at))}"
 
 
-def refusal(reason: str) -> UnavailableError:
+def refusal(reason: str) -> UnreachableError:
     """Return the error of a restored head that lacks evidence. Hooks wait it out."""
-    return UnavailableError(
+    return UnreachableError(
         f"this head was restored from a backup, and signs nothing until it knows the latest version: {reason}",
         remedy="let the hosts reach it, or run 'patchswarm publisher confirm' on it if no later version exists",
     )
 
 
 async def wait_for_evidence(swarm: Swarm) -> None:
-    """Wait a while until a restored head knows the latest versions; see `restore_evidence`. Raises UnavailableError."""
+    """Wait a while until a restored head knows the latest versions; see `restore_evidence`. Raises UnreachableError."""
     until_s = time.monotonic() + WAIT_S + SYNC_S + _SLACK_S
     while reason := swarm.unconfirmed():
         if time.monotonic() >= until_s and not any(map(swarm.is_receiving_history, swarm.downloader.planner.following)):

@@ -14,11 +14,10 @@ from support.checkpoints import model, write
 
 from patchswarm.daemon.admin import backup, relocation
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import RESTORED, Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.errors import BadInputError, Exit, HomeError
+from patchswarm.daemon.errors import BadInputError, Exit, HomeError, UnreachableError
 from patchswarm.daemon.pki import identity
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.daemon.publish import restore_guard
@@ -64,7 +63,7 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
     home, checkpoint = Home.at(root / "new"), write(root / "1", model(1))
     backup.restore(root / "backup", home, {})
     async with Single(home, Config.load(home)).running() as restored:
-        with pytest.raises(UnavailableError, match="restored from a backup"):
+        with pytest.raises(UnreachableError, match="restored from a backup"):
             await restored.publish("qwen", checkpoint)
         (home.root / RESTORED).unlink()
         assert (await restored.publish("qwen", checkpoint)).slot.version == 1

@@ -25,10 +25,9 @@ from msgspec.structs import replace
 from support.socket_ranks import LAYOUT, Ranks, steps
 
 from patchswarm.daemon.admin import backup
-from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.errors import RefusedError
+from patchswarm.daemon.errors import RefusedError, UnreachableError
 from patchswarm.daemon.mirror import bucket, parts, transfer, writer
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
@@ -194,7 +193,7 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
         place.folder.rename(root / "away")
     async with loss.restored() as head, (await loss.new_host(head)).running():
         await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
-        with pytest.raises(UnavailableError, match=cause):
+        with pytest.raises(UnreachableError, match=cause):
             await published(head, root, 1)
         if cause == "is damaged":
             path.write_bytes(intact)
