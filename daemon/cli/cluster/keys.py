@@ -72,7 +72,7 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
         own = Identity.load(home)
         issuing = ca.make_issuer(own.authority_key(ca_dir), own.ca_certificate, dt.datetime.now(dt.UTC))
         identity.write_issuer(home, issuing)
-    if own.publisher_key is not None:
+    if own.publisher_key is not None and not as_json:
         _remind_of_backup()
     key = ca.node_id(issuing.key.public_key().public_bytes_raw())
     if as_json:
@@ -160,13 +160,13 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     with home.lock():
         own = Identity.load(home)
         streams = rotation.rotate(home, own, own.authority_key(ca_dir))
-    _remind_of_backup()
     if as_json:
         console.print_json({"streams": streams})
         return
     for stream, epoch in streams.items():
         click.echo(f"stream {stream} continues in epoch {epoch}")
     click.echo("the publisher key is new; start the daemon")
+    _remind_of_backup()
 
 
 def node_id(text: str, known: Iterable[bytes]) -> bytes:
