@@ -14,7 +14,7 @@ from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer, relieve
 from .plan_parts import CLAIM_S
-from .plans import BLOB_PATIENCE_S, HORIZON, OUTSIDER_RANK, DownloadPlan, DownloadPlans
+from .plans import BLOB_PATIENCE_S, CONNECT_GRACE_S, HORIZON, OUTSIDER_RANK, DownloadPlan, DownloadPlans
 
 
 class Failover:
@@ -44,6 +44,7 @@ class Failover:
         """Take over the chunks of stalled or slow relays, and send the claim to this site."""
         data, meta = self._plans.update(patch, alive, now_s)
         data.prune(patch.have.data)
+        self._bypass_origins(patch, data, meta, now_s)
         missing = patch.missing_data() & ~patch.asked.data
         # A local origin's offers are left out of `near`, so that the chunks of a silent neighbor count as free.
         near, far = self._requester.offers_by_distance(patch, data, origins=False)
@@ -66,11 +67,25 @@ class Failover:
         if state.opening is None:
             return  # it has no relays
         data, meta = self._plans.update(state, alive, now_s)
+        self._bypass_origins(state, data, meta, now_s)
         offers = self._requester.offers_by_distance(state, data, origins=False)
         wait_s = _metadata_wait_s(data)
         if data.active is not None and data.active.me in data.origin.nodes:
             wait_s *= (OUTSIDER_RANK + 1) / (OUTSIDER_RANK + max(len(data.active.relays), 1))
         _take_over_metadata(state, meta, offers, self._untrusted(data), wait_s, now_s)
+
+    def _bypass_origins(self, patch: PatchState, data: DownloadPlan, meta: DownloadPlan, now_s: float) -> None:
+        """Allow asking the origins' neighbors once no origin has more to offer, as after it has lost its chunks."""
+        if patch.transition is None or not data.origin.sites or now_s - meta.progress.began_s < CONNECT_GRACE_S:
+            return
+        origins = (peer for peer in self._peers.values() if peer.node in data.origin.nodes)
+        chunks, blobs = patch.missing_data(), patch.missing_meta()
+        for offered in (peer.offers.advertised(patch.attempt) for peer in origins if not peer.score.is_penalized):
+            if offered is not None:
+                chunks, blobs = 0 if chunks & offered.data else chunks, blobs & ~offered.meta
+        meta.detour |= blobs
+        if data.origin.exit is None:  # an exit that lacks them is given up first
+            data.detour |= chunks
 
     def _claim(self, patch: PatchState, ordinals: int, rank: int = 0) -> None:
         self._requester.broadcast_claim(Claim(patch.attempt, rank, ChunkSet(ordinals).ranges()))

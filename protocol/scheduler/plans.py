@@ -64,7 +64,7 @@ class DownloadPlan:
     columns: list[int] = field(default_factory=list)  # the chunks of each of this site's relays
     redirected: int = 0  # chunks that leave their assigned path: they were stolen, or a neighbor refused them
     fetched: int = 0  # chunks that this node received from another site
-    detour: int = 0  # chunks that the origin sent to a penalized peer; any node at its site may be asked for them
+    detour: int = 0  # chunks that the origin lacks or sent to a penalized peer; any node at its site may be asked
     reach: Reach = Reach.FLEET
 
     @property

@@ -47,3 +47,19 @@ def test_a_host_that_returns_by_way_of_another_site_dials_its_neighbor_at_once(s
     world.connect(host, head, head.address)
     world.until(lambda: host.has(last), 10)
     assert world.asked_of["head"] - before <= before / 40, "at most one of the steps"
+
+
+@pytest.mark.parametrize("has_metadata", [True, False])
+def test_the_neighbor_of_an_origin_that_has_lost_a_patch_supplies_a_new_host_at_another_site(has_metadata):
+    world = World(seed=1)
+    head, _, relay = world.fleet(a=1, b=1)
+    world.run(3)
+    last = world.publish(head, chunks=4, size=2000)
+    world.until(lambda: world.all_have(last), 10)
+    relay.stop()
+    for name in list(last.chunks if has_metadata else head.store):
+        del head.store[name]
+    head.swarm.downloader.deleted(last.transition.attempt)
+    new = world.add("new", "b")
+    world.until(lambda: new.has(last), 20)
+    assert all(name in new.store for name in last.chunks)
