@@ -84,7 +84,10 @@ class Audit:
     def __init__(self, world: World, history: History) -> None:
         self.world, self.history, self.mirror = world, history, MirrorObjects(world)
         self.of: dict[Machine, Auditor] = {}
-        self._signed: set[bytes] = set()
+        self.head_has_copy = world.scenario.kind is Kind.SINGLE
+        """If so, a host that rebuilds at each step relies on it. A rollback can give one to any head."""
+        self.signed: set[bytes] = set()
+        """The publish IDs of the patches that any signed log has had."""
 
     def watch(self, machine: Machine) -> Machine:
         """Audit a new machine, and return it."""
@@ -100,11 +103,10 @@ class Audit:
 
     def check_signed(self, patch: Transition) -> None:
         """Check that the chunks of a patch are durable when its record first is."""
-        if patch.attempt not in self._signed and not any(each.is_damaged for each in self.of.values()):
+        if patch.attempt not in self.signed and not any(each.is_damaged for each in self.of.values()):
             if not stored.is_whole(patch, self._chunks_without("")):
                 self.world.fail("durable", f"a patch to version {patch.version} was signed with unsynced chunks")
             self.world.outcome.counts["checked: a signed patch is synced"] += 1
-        self._signed.add(patch.attempt)
 
     def check_deletion(self, path: str) -> None:
         """Check that the fleet can do without a chunk that is about to be deleted."""
@@ -138,7 +140,6 @@ class Auditor(Observer):
         """Require this version or a later one from now on."""
         self.owed = version
         self._check("its commit")
-        self._world.outcome.counts["checked: a committed version is synced"] += 1
 
     def rewind(self, version: int) -> None:
         """Accept that the disk is back at a moment at which it had only this version."""
@@ -194,6 +195,8 @@ class Auditor(Observer):
             for patch in patches if self._machine.role is Role.HEAD and what == "sync" else ():
                 if patch.attempt not in known:
                     self._audit.check_signed(patch)
+            self._audit.signed.update(each.attempt for each in patches)
+            self._audit.head_has_copy |= any(each.checksums for each in patches)
             if known.difference(each.attempt for each in patches):
                 self._check("the deletion of a record")
         elif what == "sync":
@@ -213,7 +216,7 @@ class Auditor(Observer):
                 self._world.fail("order", f"the mark of {machine} went back from version {self._mark} to {mark}")
             if self._mark and not is_synced:
                 self._world.fail("durable", f"{machine} does not sync its mark of version {mark}")
-            if machine.role is Role.HOST and (machine.is_on_demand or self._world.scenario.kind is not Kind.SINGLE):
+            if machine.role is Role.HOST:
                 self.owe(mark)
         self._mark = mark
 
@@ -225,6 +228,9 @@ class Auditor(Observer):
         machine = self._machine
         if not self.owed or self.is_damaged or self._world.scheduler.process.name == "leave":
             return
+        if machine.role is Role.HOST and not machine.is_on_demand and self._audit.head_has_copy:
+            return
+        self._world.outcome.counts["checked: a committed version is synced"] += 1
         self._used, self._uses_slots = set(), False
         if _give([self], self.owed, self.chunk):
             return

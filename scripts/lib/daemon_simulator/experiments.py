@@ -6,7 +6,7 @@ from typing import Final
 
 from .fleet import Fleet
 from .machine import Machine
-from .scenario import Kind
+from .scenario import STREAM, Kind
 from .trainer import Trainer
 
 PATIENCE_S: Final = 150.0
@@ -88,9 +88,11 @@ def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
     world, version, is_single = fleet.world, fleet.history.latest, fleet.world.scenario.kind is Kind.SINGLE
 
     def is_mirrored() -> bool:
+        if not is_single:  # the status also counts the steps on the head's own disk
+            return any(f" mirrored stream={STREAM} version={version} " in line for line in world.outcome.trace)
         if (status := fleet.head.status()) is None or (found := status.durability) is None:
             return False
-        return (found.after_one_loss if is_single else found.after_hosts_lost) == version
+        return found.after_one_loss == version
 
     for host in fleet.hosts if is_single else ():  # so that only the mirror can make up for the head
         world.network.reset(host.host)
