@@ -102,6 +102,7 @@ async def streaming(cluster, router):
 async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
     async with cluster_behind_nat(root) as cluster:
         token = (await cluster.command("head", "invite", "--publish", STREAM)).stdout.strip()
+        backup = await cluster.backup()  # which knows neither router
         a, b = (Router(cluster, name, "--join", token, "--peer-listen", f"127.0.0.1:{free_port()}") for name in "ab")
         await asyncio.gather(a.until_ready(), b.until_ready())
         gossip, head = cluster.host.driver.swarm.gossip, cluster.head.driver.node
@@ -123,9 +124,10 @@ async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
 
         async with streaming(cluster, b):
             before = gossip.nodes[head].incarnation
-            await cluster.stop("head")
-            await cluster.start("head")
-            await cluster.until(lambda: gossip.nodes[head].incarnation != before and gossip.nodes[head].trainers)
+            await cluster.restore(backup)
+            await cluster.until(lambda: gossip.nodes[head].incarnation != before)
+            await b.call("/flush_cache")
+            await cluster.until(lambda: len(gossip.nodes[head].trainers) == 2)
             await cluster.stop("head")
             a.start()
             await a.until_ready()

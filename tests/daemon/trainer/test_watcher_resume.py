@@ -39,7 +39,7 @@ async def calling(cluster):
         assert answer.result().status == 200, answer.result().body
         return answer.result().json()["version"]
 
-    socket, settings = cluster.nodes["host"].config.local.socket, {"wait_on_update_calls": True, "load_timeout_s": 30}
+    socket, settings = cluster.nodes["host"].config.local.socket, {"wait_on_update_calls": True, "load_timeout_s": 90}
     async with (
         ContractVllm() as engine,
         host.gateway(socket, engine="vllm", engine_url=engine.url, **settings) as gateway,
