@@ -28,6 +28,7 @@ requests, httpx = pytest.importorskip("requests"), pytest.importorskip("httpx2")
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
     monkeypatch.setitem(globals(), "requests", requests)  # `Engine` has it replaced
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "60")
     for module, name in (endpoint, "_RETRY_S"), (outage, "PAUSE_S"), (framework_http, "PAUSE_S"):
         monkeypatch.setattr(module, name, 0.02)
 
@@ -101,7 +102,7 @@ async def test_every_client_waits_out_a_restart_and_says_so(monkeypatch, caplog)
         await send(calls)
         await router.aclose()
         answers, router.refusals = send(calls), [503] * 12
-        await until(lambda: caplog.text.count(f"waiting up to 1800 s for the router at {router.url}") == 4)
+        await until(lambda: caplog.text.count(f"waiting up to 60 s for the router at {router.url}") == 4)
         async with router:
             assert await answers == [0, 1, 2, 3]
 
