@@ -444,7 +444,10 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
 @click.command(
     cls=sections.Command,
     example="patchswarm daemon --restore /etc/patchswarm/head.tar.gz",
-    sections={"Replacing a head": "--restore --listen --advertise --seed --slot-dir --mirror"},
+    sections={
+        "Common options": "--base",
+        "Replacing a head": "--restore --listen --advertise --seed --slot-dir --mirror",
+    },
 )
 @options.home
 @click.option(
