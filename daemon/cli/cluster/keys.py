@@ -93,7 +93,7 @@ def publisher() -> None:
 @options.home
 @options.json
 def confirm(*, home: Home, as_json: bool) -> None:
-    """Force a restored head to sign without evidence of the latest version.
+    """Force a restored head to sign without evidence.
 
     If a host has a later version than the head knows, its number is used twice. The daemon may be running.
     """

@@ -25,7 +25,7 @@ _HEAD_S: Final = 60.0
     example="patchswarm route --stream qwen --listen 127.0.0.1:8100",
     sections={
         "Common options": "--stream --listen --join --max-lag",
-        "Network (only when joining)": "--site --peer-listen --advertise --address",
+        "Network (only when joining)": "--site --peer-listen --advertise --address --proxy",
         "Balancing and retries": "--balance --session-header --retry-buffer --retry-memory",
         "Limits": "--max-connections --read-timeout --grace",
         "Access": "--control-from --ca-file --tls-cert --tls-key",
@@ -41,6 +41,7 @@ _HEAD_S: Final = 60.0
     help="Join the cluster the first time, and run a daemon that keeps no weights; '-' reads standard input. A token "
     "from 'patchswarm invite --publish STREAM' also allows pause, abort and update calls.",
 )
+@click.option("--proxy", default="", metavar="URL", help="HTTP proxy for this node's connections to other nodes.")
 @click.option("--site", default="routers", metavar="NAME", callback=options.site, help="This node's location.")
 @click.option(
     "--peer-listen",
@@ -155,9 +156,9 @@ def route(
     from ...telemetry import logs
 
     source = click.get_current_context().get_parameter_source
-    network = {name: settings.pop(name) for name in ("site", "peer_listen", "advertise", "address")}
+    network = {name: settings.pop(name) for name in ("site", "peer_listen", "advertise", "address", "proxy")}
     if token is None and any(source(name) is click.core.ParameterSource.COMMANDLINE for name in network):
-        raise BadInputError("--site, --peer-listen, --advertise and --address need --join")
+        raise BadInputError("--site, --peer-listen, --advertise, --proxy and --address need --join")
     try:
         router = RouterConfig(listen=parse_address(listen), **settings)
     except ValueError as error:
@@ -214,7 +215,7 @@ def _join(home: Home, token: str, stream: str, socket: Path | None, network: dic
             raise BadInputError(f"the token is for stream {right[0]}, not {stream}")
         if address := Node().listen if listen is None else listen:
             require_free(*parse_address(address), "--peer-listen")
-        settings = network | {"listen": listen, "socket": socket, "quiet": as_json, "streams": {"follow": ()}}
+        settings = network | {"listen": address, "socket": socket, "quiet": as_json, "streams": {"follow": ()}}
         if joining.make_home(home, lambda: setup.enroll(token, home, **settings), _HEAD_S):
             log.info("joined", home=home.root, control_calls="allowed" if right else "need 'patchswarm control grant'")
     if not config_of(home).streams.follow and os.access(home.keys, os.W_OK):

@@ -23,6 +23,10 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 @click.command(
     cls=sections.Command,
     example="patchswarm train -- torchrun --nproc-per-node 8 trainer.py",
+    sections={
+        "Common options": "--dir --linger --address",
+        "Network (only when joining)": "--site --listen --advertise --proxy --no-proxy",
+    },
     context_settings={"allow_interspersed_args": False},
 )
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
