@@ -4,11 +4,13 @@ To print a drill's trace: PYTHONHASHSEED=0 PYTHONPATH=scripts/lib:tests python -
 """
 
 import sys
+from dataclasses import replace
 
 import pytest
 from daemon_simulator.runner import run_all
 from simulation import worker
 from simulation.daemon_drills import DRILLS
+from simulation.daemon_drills.bugs import BUGS
 
 simulator = worker.fixture(__file__)
 
@@ -19,8 +21,15 @@ def test_drill(simulator, name):
     assert not simulator(name)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("finding", BUGS)
+def test_the_audit_notices_a_missing_safeguard(simulator, finding):
+    assert finding in simulator(finding)
+
+
 def run(name):
-    (outcome,) = run_all([DRILLS[name]])
+    drill, bug = BUGS.get(name, (name, None))
+    (outcome,) = run_all([replace(DRILLS[drill], prepare=lambda: bug and pytest.MonkeyPatch().setattr(*bug))])
     return outcome.violation, outcome.trace
 
 

@@ -5,6 +5,7 @@ import sys
 from functools import partial
 
 import pytest
+from daemon_simulator import experiments
 from daemon_simulator import operations as do
 from daemon_simulator.runner import Run, run_all
 from daemon_simulator.scenario import Kind, Scenario
@@ -29,6 +30,8 @@ from patchswarm.protocol.swarm.inventory import ChunkInventory
 
 SEEDS = 2000
 TRIES = 20
+PATIENCE_S = 50.0
+"""Waiting for a lost version takes most of the CPU time. The run without the bug gets no longer."""
 
 
 def returning(value):
@@ -125,7 +128,7 @@ def chunks_are_not_synced_before_the_signature(patch):
 
 
 BUGS = {
-    a_failed_publish_takes_the_shared_layout_with_it: ("promise", 941),
+    a_failed_publish_takes_the_shared_layout_with_it: ("promise", 1260),
     the_head_makes_no_room: ("progress", 34),
     only_trainer_nodes_with_their_own_setting_fill_the_mirror: ("mirror", 69),
     leave_counts_an_offline_trainer_as_a_copy: ("promise", 179),
@@ -166,4 +169,5 @@ def test_a_seed_fails_with_the_bug_and_passes_without_it(simulator, put_back):
 
 
 if __name__ == "__main__":
+    experiments.PATIENCE_S = PATIENCE_S
     worker.serve(lambda name: search(globals()[name]), sys.argv[1:])

@@ -1,5 +1,7 @@
 """Hosts commit steps and rebuild their files, and lose power or room meanwhile."""
 
+from functools import partial
+
 from daemon_simulator.scenario import STREAM, Kind
 
 from .stage import drill, fill_disk, slot_files
@@ -106,3 +108,12 @@ def files_of_several_blocks_are_copied_patched_and_repaired(s):
     s.damage(host, slot_files(host))
     assert [(each.bad, each.left) for each in s.call(host, "verify", STREAM, repair=True)] == [(2, 0)]
     assert s.fleet.pull(host, 2) == 2, host.failure
+
+    assert s.pin(host, 2), host.failure
+    pull = partial(Client(host.socket).pull, STREAM, s.world.folder / "slow", 2, progress=lambda *_: s.sleep(5))
+    reader = s.world.spawn(host.host, "reader", pull)
+    s.sleep(1)
+    assert "being read" in s.refusal(host, "unpin", STREAM, 2)
+    s.world.scheduler.end(reader)
+    s.sleep(1)
+    s.call(host, "unpin", STREAM, 2)

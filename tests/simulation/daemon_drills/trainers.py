@@ -17,6 +17,7 @@ def shares_outlast_failed_publishes_damage_and_power_cuts(s):
     with s.watching(node, lambda _: s.world.scheduler.end(node.process("rank")), ("create pending",)):
         assert not s.try_to_publish()
     s.publish()
+    s.sleep(4)  # retention runs while no host has a copy
     s.publish()
     for machine in s.fleet.machines:
         s.cut_power(machine)
