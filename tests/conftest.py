@@ -46,6 +46,8 @@ def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
+        if marker := item.get_closest_marker("preload"):
+            patch.setattr(forking.Popen, "preload", marker.args)
         if not (item.get_closest_marker("real_sync") or item.get_closest_marker("extended")):
             no_sync.apply(patch.setattr)
         return (yield)

@@ -22,6 +22,7 @@ PRELOAD = [
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
     "transformers.models.auto.modeling_auto",
     "patchswarm.daemon.trainer.publisher",
+    "patchswarm.daemon.integrations.trl",
 ]
 ANSWER_S = 600.0
 

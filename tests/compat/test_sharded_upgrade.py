@@ -16,6 +16,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 
 pytestmark = [
+    pytest.mark.preload("torch.distributed.fsdp"),
     pytest.mark.extended,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not find_spec("torch"), reason="needs torch"),

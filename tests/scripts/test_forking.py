@@ -4,6 +4,7 @@ import os
 import resource
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,27 @@ def test_what_a_fork_cannot_do_starts_the_real_program(root, options):
     line = [COMMAND, "join", "-", "--site", "a", "--home", root]
     with forking.Popen(line, stdin=subprocess.PIPE, **options) as process:
         assert not is_forked(process.pid)
+
+
+@pytest.mark.preload("colorsys")
+@pytest.mark.parametrize("arguments", [["-P", "lib/job.py"], ["-m", "job"], ["-P", "-c", "import job"]])
+def test_a_preloaded_program_differs_from_the_real_one_only_in_its_modules(tmp_path, arguments):
+    (tmp_path / "lib/patchswarm").mkdir(parents=True)
+    (tmp_path / "lib/patchswarm/__init__.py").write_text("RELEASE = 'other'")
+    (tmp_path / "lib/job.py").write_text(
+        "import patchswarm, sys\n"
+        "print('colorsys' in sys.modules, patchswarm.RELEASE, __name__, sys.argv)\n"
+        "raise ValueError\n"
+    )
+
+    def outcome(popen):
+        line = ["env", f"PYTHONPATH={tmp_path}/lib", sys.executable, *arguments, "serve"]
+        with popen(line, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+            return *process.communicate()[0].split(), process.returncode
+
+    forked, real = outcome(forking.Popen), outcome(forking.RealPopen)
+    assert (forked[0], real[0], real[-1]) == ("True", "False", 1)
+    assert forked[1:] == real[1:]
 
 
 @pytest.mark.real_start

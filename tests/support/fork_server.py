@@ -1,4 +1,6 @@
-"""A process that loads the daemon's modules and kernels once, and forks a `patchswarm` command for each request.
+"""A process that loads the modules in its arguments once, and forks a Python program for each request.
+
+The argument `patchswarm.daemon` stands for all the modules and kernels of a daemon.
 
 `support.forking` starts it and passes a socket as its standard input. It ends when that socket closes.
 """
@@ -19,8 +21,13 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
+import types
 from pathlib import Path
 
+DAEMON = "patchswarm.daemon"
+MODULES = [name for name in sys.argv[1:] if name != DAEMON]
+SUPERVISORS = {"serve", "train", "check"}
 PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "rich.console", "uvloop"]
 MESSAGE_BYTES = 1 << 20
 CLONE_NEWNET = 0x40000000
@@ -54,6 +61,7 @@ def serve(control):
 
 def inherit(request, descriptors):
     """Take over what a program inherits from the process that starts it."""
+    inherit_environment(request["environment"])
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
         os.close(descriptor)
@@ -67,12 +75,22 @@ def inherit(request, descriptors):
         resource.setrlimit(kind, limits)
     if "lab_host" in request:
         enter_lab_host(*request["lab_host"])
-    os.environ.clear()
-    os.environ.update(request["environment"])
+    if request.get("imports_from_cwd"):
+        sys.path.insert(0, str(request["cwd"]))
     time.tzset()
     tempfile.tempdir = None
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()  # Python's own generator and OpenSSL's notice a fork themselves
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
+
+
+def inherit_environment(environment):
+    before, after = (each.get("PYTHONPATH", "").split(":") for each in (os.environ, environment))
+    if before != after:
+        sys.path[:] = [*filter(None, after), *(folder for folder in sys.path if folder not in before)]
+    os.environ.clear()
+    os.environ.update(environment)
 
 
 def enter_lab_host(nice, network):
@@ -86,10 +104,10 @@ def enter_lab_host(nice, network):
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
-def split_off_keepers(request):
-    """Give `serve` a server of its own, because it can only adopt a descendant.
+def split_off_keepers():
+    """Give a supervisor a server of its own, because it can only adopt a descendant.
 
-    Returns `request` in `serve`, and the keeper's request in each keeper that this server forks.
+    Returns None in the supervisor, and the keeper's arguments in each keeper that this server forks.
     """
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if os.fork():
@@ -98,7 +116,8 @@ def split_off_keepers(request):
         forking = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(forking)
         subprocess.Popen, forking.KeeperPopen.control = forking.KeeperPopen, ours
-        return request
+        forking.KeeperPopen.preload = MODULES
+        return None
     ours.close()
     os.setsid()
     Path("/proc/self/comm").write_text("fork-server")  # support.serving tells the processes apart by these names
@@ -108,30 +127,51 @@ def split_off_keepers(request):
     with theirs:
         request, descriptors = serve(theirs)
     os.setsid()
-    Path("/proc/self/comm").write_text("daemon")
+    Path("/proc/self/comm").write_text(request["name"])
     inherit(request, descriptors)
-    os.execv = become_daemon
-    return request
+    os.execv = become
+    return request["argv"]
 
 
-def become_daemon(_program, line):
+def become(_program, line):
     """Stand in for `execv` in the keeper's child, whose modules are loaded already."""
     os.close(signal.set_wakeup_fd(-1))
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_IGN)
-    sys.argv, code = line[3:], 0
+    code = 0
     try:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        run(line[2:] if line[0] == sys.executable else line)
     except SystemExit as end:
         code = end.code or 0
+    except Exception:
+        code = traceback.format_exc()
+    if not isinstance(code, int):
+        print(code, file=sys.stderr)
+        code = 1
     leave([code])
+
+
+def run(arguments):
+    """Do what the interpreter does with these arguments."""
+    program, *rest = arguments[1:] if arguments[0] in {"-c", "-m"} else arguments
+    is_supervisor = (program == DAEMON or program.endswith("/patchswarm")) and SUPERVISORS.intersection(rest[:1])
+    sys.argv = [program, *rest]
+    if is_supervisor and (keeper := split_off_keepers()):
+        run(keeper)
+    elif arguments[0] == "-m":
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
+    elif arguments[0] == "-c":
+        sys.argv[0], sys.modules["__main__"] = "-c", types.ModuleType("__main__")
+        exec(program, vars(sys.modules["__main__"]))
+    else:
+        runpy.run_path(program, run_name="__main__")
 
 
 def reopened(stream, mode):
     """The text stream that the interpreter would make at its start for what the descriptor is now."""
-    number, unbuffered = stream.fileno(), stream.write_through
+    number, unbuffered = stream.fileno(), bool(os.environ.get("PYTHONUNBUFFERED"))
     binary = open(number, mode, 0 if unbuffered and mode == "wb" else -1, closefd=False)  # noqa: SIM115
     by_line = not unbuffered and (number == 2 or binary.isatty())
     return io.TextIOWrapper(binary, stream.encoding, stream.errors, "\n", by_line, unbuffered)
@@ -145,10 +185,7 @@ def leave(codes):
         os._exit(codes[0])
 
 
-def main():
-    codes = []
-    atexit.register(leave, codes)  # the first to be registered runs last, after threads are joined
-    gc.disable()
+def load_daemon():
     for name in PRELOAD:
         importlib.import_module(name)
     if hasattr(sys.modules["patchswarm.daemon.node"], "__path__"):  # a single module up to 0.2.0
@@ -158,6 +195,16 @@ def main():
         for variant in importlib.import_module("patchswarm.daemon.runtime.compiler").all_variants():
             variant.load()
     getattr(importlib.import_module("patchswarm"), "Client", None)  # loads the client, if this release exports it
+
+
+def main():
+    codes = []
+    atexit.register(leave, codes)  # the first to be registered runs last, after threads are joined
+    gc.disable()
+    if DAEMON in sys.argv:
+        load_daemon()
+    for name in MODULES:
+        importlib.import_module(name)
     skip_syncs = runpy.run_path(str(Path(__file__).with_name("no_sync.py")))["apply"]
     gc.freeze()
     gc.enable()
@@ -166,14 +213,9 @@ def main():
     inherit(request, descriptors)
     if not request["syncs"]:
         skip_syncs()
-    if request["argv"][1:2] == ["serve"]:
-        request = split_off_keepers(request)
-    sys.argv = request["argv"]
     try:
-        if request.get("is_module"):
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        else:
-            runpy.run_path(sys.argv[0], run_name="__main__")
+        run(request["argv"])
+        codes.append(0)
     except SystemExit as end:
         if isinstance(end.code, int):
             codes.append(end.code)

@@ -6,10 +6,16 @@ three ways: the daemon's modules are loaded already, /proc shows the server's co
 shares the server's seed for `hash()`. A test to which that matters is marked `real_start`. A forked command flushes
 its files only if the test does (see no_sync.py).
 
-Commands on a host of the WAN lab are forked too, and so is the daemon that a forked `serve` starts. Any other command
-line starts for real, such as one that goes through a shell.
+Commands on a host of the WAN lab are forked too, and so are those that a forked `serve`, `train` or `check` starts.
+
+A test marked `preload(*modules)` also forks its Python programs, from a server that has loaded only those modules, and
+the engines of `serve` and `check` that are Python scripts. It may add to PYTHONPATH. A server lasts for the whole run,
+so tests should agree on few lists of modules.
+
+Any other command line starts for real, such as one that goes through a shell.
 """
 
+import contextlib
 import ctypes
 import inspect
 import os
@@ -26,8 +32,10 @@ from pathlib import Path
 COMMAND = str(Path(sys.executable).with_name("patchswarm"))
 SERVER = Path(__file__).with_name("fork_server.py")
 LAB_MEMBER = str(Path(__file__).parents[2] / "scripts/lib/wanlab/member.py")
-DAEMON = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon"]
-READ_AT_START = re.compile(r"PYTHON|NUMBA_|LANG|LC_|LD_|MALLOC_|OMP_|OPENBLAS_|SSL_|XDG_CACHE_HOME")
+PROGRAM = [sys.executable, "-P", "-m", "patchswarm.daemon"]
+READ_AT_START = re.compile(
+    r"PYTHON(?!PATH$|UNBUFFERED$)|NUMBA_|LANG|LC_|LD_|MALLOC_|OMP_|OPENBLAS_|SSL_|XDG_CACHE_HOME"
+)
 """Variables that the interpreter or a library reads while it loads, which is too early for a forked process."""
 
 LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
@@ -46,12 +54,12 @@ def _start_up_state(environment):
 class Server:
     """One fork server. `variables` are added to its environment; PYTHONPATH selects another release."""
 
-    def __init__(self, variables):
+    def __init__(self, variables, modules):
         self._control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         with theirs:
             self._process = RealPopen(
-                [sys.executable, "-P", SERVER],
+                [sys.executable, "-P", SERVER, *modules],
                 stdin=theirs,
                 stdout=subprocess.DEVNULL,
                 stderr=self._log,
@@ -92,9 +100,9 @@ _lock = threading.Lock()
 
 
 def _fork(variables, request, descriptors):
-    key = frozenset(variables.items())
+    key = frozenset(variables.items()), request["modules"]
     with _lock:
-        server = _servers.pop(key, None) or Server(variables)
+        server = _servers.pop(key, None) or Server(variables, request["modules"])
         try:
             pid = server.fork(request, descriptors)
         except BaseException:  # a timeout, too: its late answer must not go to the next request
@@ -112,22 +120,27 @@ def close_servers():
 
 
 def _parse(line):
-    """Return the added variables and the request's own fields, or None if this is not `patchswarm`."""
+    """Return the added variables and the request's own fields, or None if this is not `patchswarm` or plain Python."""
     match line:
         case [program, *_] if program == COMMAND:
-            return {}, {"argv": line}
-        case [sys.executable, "-P", program, *rest] if program == LAB_MEMBER:
-            return {}, {"argv": [program, *rest]}
+            return {}, {"argv": line, "is_command": True}
         case ["nice", "-n", nice, "nsenter", network, "setpriv", "--pdeathsig", "KILL", "--", *rest]:
             inner = _parse(rest)
             return inner and (inner[0], inner[1] | {"lab_host": (int(nice), network.removeprefix("--net="))})
-        case [sys.executable, "-P", "-m", "patchswarm.daemon" as module, *rest]:
-            return {}, {"argv": [module, *rest], "is_module": True}
-        case ["env", path, sys.executable, "-P", "-m", "patchswarm.daemon" as module, *rest] if path.startswith(
-            "PYTHONPATH="
-        ):
-            return {"PYTHONPATH": path.removeprefix("PYTHONPATH=")}, {"argv": [module, *rest], "is_module": True}
+        case ["env", path, *rest] if path.startswith("PYTHONPATH="):
+            inner = _parse(rest)
+            return inner and ({"PYTHONPATH": path.removeprefix("PYTHONPATH=")}, inner[1])
+        case [sys.executable, "-P", first, *rest] if first in {"-c", "-m"} or not first.startswith("-"):
+            return {}, {"argv": [first, *rest], "is_command": first == LAB_MEMBER or line[:4] == PROGRAM}
+        case [sys.executable, "-c" | "-m", *_]:
+            return {}, {"argv": line[1:], "is_command": False, "imports_from_cwd": True}
     return None
+
+
+def _is_python_script(path):
+    with contextlib.suppress(OSError), Path(path).open("rb") as file:
+        return file.readline(4096).rstrip().removesuffix(b" -P") == b"#!" + os.fsencode(sys.executable)
+    return False
 
 
 def _umask():
@@ -137,8 +150,28 @@ def _umask():
 class Popen(RealPopen):
     """`subprocess.Popen`, except that it forks the command lines which a fork server can run."""
 
-    parse = staticmethod(_parse)
+    preload = ()
     fork = staticmethod(_fork)
+
+    def plan(self, line, environment):
+        """Return the server's variables and the request's own fields, or None for a real start."""
+        if not (parsed := _parse(line)):
+            return None
+        variables, request = parsed
+        request["environment"] = environment | variables
+        if request["is_command"]:
+            starts_engines = not variables and request["argv"][1:2] in (["serve"], ["check"])
+            request["modules"] = (PROGRAM[-1], *(self.preload if starts_engines else ()))
+        elif self.preload:
+            variables, request["modules"] = {}, self.preload
+        else:
+            return None
+        path = request["environment"].get("PYTHONPATH", "")
+        if path != (_ENVIRONMENT | variables).get("PYTHONPATH", ""):
+            has_release = any(Path(folder, "patchswarm").is_dir() for folder in path.split(":"))
+            if not self.preload or (has_release and any(name.startswith("patchswarm") for name in request["modules"])):
+                return None
+        return variables, request
 
     def _execute_child(self, *arguments):
         call = inspect.signature(super()._execute_child).bind(*arguments).arguments
@@ -146,7 +179,8 @@ class Popen(RealPopen):
             os.fsdecode(name): os.fsdecode(value)
             for name, value in (os.environ if call["env"] is None else call["env"]).items()
         }
-        command = isinstance(call["args"], list | tuple) and self.parse([os.fsdecode(word) for word in call["args"]])
+        line = list(map(os.fsdecode, call["args"])) if isinstance(call["args"], list | tuple) else []
+        command = self.plan(line, environment)
         if (
             not command
             or any(call[name] is not None and call[name] is not False and call[name] != () for name in UNSUPPORTED)
@@ -158,7 +192,6 @@ class Popen(RealPopen):
             return
         variables, request = command
         request |= {
-            "environment": environment | variables,
             "cwd": Path(call["cwd"] or ".").resolve(strict=True),
             "umask": _umask() if call["umask"] < 0 else call["umask"],
             "syncs": inspect.isbuiltin(os.fsync),
@@ -174,14 +207,20 @@ class Popen(RealPopen):
 
 
 class KeeperPopen(Popen):
-    """The `Popen` of a forked `serve`. It forks the keeper of the daemon from the server behind `control`."""
+    """The `Popen` of a forked supervisor. It forks the keepers of its children from the server behind `control`."""
 
     control = None
 
-    def parse(self, line):
-        if line[1:3] == ["-I", "-S"] and line[5 : 5 + len(DAEMON)] == DAEMON:
-            return {}, {"argv": line[3:], "is_keeper": True}
-        return None
+    def plan(self, line, environment):
+        if line[1:3] != ["-I", "-S"] or len(line) < 6:
+            return None
+        if line[5:9] == PROGRAM and line[9] in {"daemon", "serve"}:
+            name = line[9]
+        elif self.preload and _is_python_script(line[5]):
+            name = "engine"
+        else:
+            return None
+        return {}, {"argv": line[3:], "environment": environment, "is_keeper": True, "name": name}
 
     def fork(self, _variables, request, descriptors):
         return _ask(self.control, request, descriptors)

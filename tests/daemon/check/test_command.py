@@ -14,7 +14,7 @@ from support.serving import alive, descendants
 torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import save  # noqa: E402
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")]
 KEY = "sk-very-secret"
 
 

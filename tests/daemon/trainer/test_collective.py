@@ -12,6 +12,8 @@ from support.trainer_head import tensors_of
 
 from support.fp8_bases import save_file, save_fp8_base  # isort: skip
 
+pytestmark = pytest.mark.preload("torch.distributed.fsdp")
+
 RANK = """
 import os, sys, torch, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard

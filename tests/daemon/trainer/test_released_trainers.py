@@ -19,7 +19,7 @@ from patchswarm.daemon.trainer.tensors.boxes import Box
 
 from support.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.preload("torch.distributed.fsdp")]
 
 RANK = """
 import os, sys, torch, torch.distributed as dist
