@@ -78,22 +78,24 @@ trainer_packages() {
 # framework_environment NAME VENV: prints a cached environment that adds a training framework to the packages of VENV,
 # which `trainer_packages` has filled. It installs scripts/environments/NAME.txt, and NAME.no-deps.txt without
 # dependencies. Its own packages go before those of VENV, and `patchswarm` is the checkout that last asked for it.
-framework_environment() {
+# Two scripts may ask for the same one at once.
+framework_environment() (
   local environment=${XDG_CACHE_HOME:-$HOME/.cache}/patchswarm/$1 wanted=$_locks/../environments/$1 project packages
   project=$(cd "$2" && pwd) || return
+  mkdir -p "$environment" && exec 9>"$environment/.lock" && flock 9 || return
   [[ -x $environment/bin/pip ]] || "$project/bin/python" -m venv "$environment" || return
   ln -sf "$project/bin/patchswarm" "$environment/bin/"
   packages=$("$environment/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))') || return
   {
     "$project/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
     realpath "$_locks/../../.tooling"
-  } >"$packages/project.pth" || return
+  } >"$packages/project.new" && mv "$packages"/project.{new,pth} || return
   fill_environment "$environment" requirements "$(cksum <"$wanted.txt")" \
     --no-compile --requirement "$wanted.txt" >&2 || return
   fill_environment "$environment" no-deps "$(cksum <"$wanted.no-deps.txt")" \
     --no-compile --no-deps --requirement "$wanted.no-deps.txt" >&2 || return
   echo "$environment"
-}
+)
 
 # compile_kernels VENV: has numba compile all kernels into its cache, once and on all cores, instead of in every daemon.
 compile_kernels() {
