@@ -4,6 +4,8 @@ from functools import partial
 
 from daemon_simulator.scenario import STREAM, Kind
 
+from patchswarm.daemon.client.client import Client
+
 from .stage import drill, fill_disk, slot_files
 
 
