@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import time
 from collections.abc import Callable, Coroutine
@@ -171,7 +172,7 @@ class Node:
         self._catalog = catalog
         self._restored = identity.keys.with_name(RESTORED)
         self._is_head = identity.publisher_key is not None
-        self._threads = config.limits.threads_of(usable_threads(), is_head=self._is_head)
+        self._threads = _threads(config, is_head=self._is_head)
         self._slot_dir = slot_dir
         space = self._space = Space()
         self._chunks = chunks
@@ -263,7 +264,7 @@ class Node:
         self.service.draining_gateways = hosts.routing.draining_gateways
         self._routing, self._gateway_problems, self._run_fleet = hosts.routing, hosts.problems, hosts.run
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
-        encoding = replace(context, threads=config.limits.threads_of(usable_threads(), is_head=True))
+        encoding = replace(context, threads=_threads(config, is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self._trainer.may_use_ram, self._trainer.upkeep = may_use_ram, self._chores
         self.service.baseline_place = self._baseline_place
@@ -582,3 +583,9 @@ def _local_config(local: Local) -> LocalConfig:
     return LocalConfig(
         local.socket, local.mode_bits, parse_address(local.tcp), read_token(local.token_file), publish, admin, others
     )
+
+
+def _threads(config: Config, *, is_head: bool) -> int:
+    """A number in `limits.threads` overrides the estimate of what the process's limits allow."""
+    cores = usable_threads() if config.limits.threads == "auto" else len(os.sched_getaffinity(0))
+    return config.limits.threads_of(cores, is_head=is_head)

@@ -62,6 +62,8 @@ class DaemonSupervisor:
         self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
         self._process: Process | None = None
         self._has_answered, self._silence = False, WaitLimit()
+        self.has_base = asyncio.Event()
+        """Set once no download of the base keeps the daemon from starting."""
 
     def reload(self) -> None:
         """Have our own daemon read config.toml again."""
@@ -80,6 +82,7 @@ class DaemonSupervisor:
                 self._base = await self._base.download(self._processes, is_needed=not self._has_version())
                 self._silence.note("")
                 continue
+            self.has_base.set()
             began_s = time.monotonic()
             code = await self._run_once()
             if _is_locked(self._home) or not self._home.is_initialised():
@@ -91,7 +94,6 @@ class DaemonSupervisor:
             why = "does not answer" if code is None else describe_exit(code)
             if not self._has_answered and failures >= _FIRST_STARTS:
                 raise UnreachableError(f"the daemon failed to start {failures} times: it {why}", remedy="see its log")
-            self._silence.note(f"the daemon does not stay up: it {why}")
             _log.warning("restarting the daemon", reason=f"it {why}", delay_s=delay_s)
             await asyncio.sleep(delay_s)
 
@@ -104,6 +106,7 @@ class DaemonSupervisor:
         if not _is_locked(self._home):
             return
         tell_of_foreign_daemon(self._stream, self._base)
+        self.has_base.set()
         seen_s = here_s = time.monotonic()
         while time.monotonic() - seen_s < _TAKE_OVER_S and self._home.is_initialised():
             await asyncio.sleep(_POLL_S)
@@ -137,14 +140,14 @@ class DaemonSupervisor:
         return code
 
     async def _answers(self) -> bool:
-        """Raises GaveUpError once no daemon has answered for too long."""
+        """Raises GaveUpError if the first answer takes too long. After it, an engine or a trainer may be running."""
         try:
             await self._client.streams()
         except LocalError as error:
-            self._silence.note(f"the daemon of {self._home.root} does not answer ({error.detail})")
+            if not self._has_answered:
+                self._silence.note(f"the daemon of {self._home.root} does not answer ({error.detail})")
             return False
         self._has_answered = True
-        self._silence.note("")
         return True
 
 

@@ -123,6 +123,7 @@ class _Host:
     stop: asyncio.Event
     manager: ServiceManager = field(default_factory=lambda: ServiceManager.of(os.environ))
     processes: Processes = field(default_factory=Processes)
+    daemon: DaemonSupervisor | None = None
     _tasks: list[asyncio.Task[object]] = field(default_factory=list)
 
     def own(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
@@ -139,7 +140,7 @@ class _Host:
             tell_of_foreign_daemon(stream, settings.base)
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
         else:
-            daemon = DaemonSupervisor(
+            daemon = self.daemon = DaemonSupervisor(
                 self.processes, self.client, settings.home, stream, settings.base, as_json=settings.as_json
             )
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, daemon.reload)
@@ -176,7 +177,13 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
             settings.bars,
             leader,
         )
-        running = host.own(engine.run(host.stop))
+
+        async def run_engine() -> None:
+            if host.daemon:  # the engine's wait for its daemon has a limit, which a download may exceed
+                await host.daemon.has_base.wait()
+            await engine.run(host.stop)
+
+        running = host.own(run_engine())
         try:
             await host.until_stopped()
             grace_ends_s = asyncio.get_running_loop().time() + config.grace_s

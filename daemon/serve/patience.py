@@ -1,6 +1,7 @@
 """End the waits of `serve` and `train` that only an operator could end.
 
-A download, a rebuild and the wait for a version that is yet to be published have no limit.
+A download, a rebuild and the wait for a version that is yet to be published have no limit. Neither has a wait
+during which an engine, a trainer or a router still works.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from ..config.units import format_duration
 from ..errors import DaemonError, Exit, HomeError, RefusedError
 
 LIMIT_S: Final = 3600.0
-"""Enough for a daemon to rebuild its catalog, and for a node to reboot or be replaced."""
+"""Enough for a daemon to rebuild its catalog."""
+NODE_LIMIT_S: Final = 86400.0
+"""Enough for a node of an engine to be replaced and to download its `--base`, before which it cannot take its rank."""
 
 
 class GaveUpError(DaemonError):
@@ -27,7 +30,8 @@ class GaveUpError(DaemonError):
 class WaitLimit:
     """Measures how long one wait has been obstructed without a break."""
 
-    def __init__(self) -> None:
+    def __init__(self, limit_s: float = LIMIT_S) -> None:
+        self._limit_s = limit_s
         self._since_s: float | None = None
 
     def note(self, obstacle: str) -> None:
@@ -36,8 +40,8 @@ class WaitLimit:
             self._since_s = None
         elif self._since_s is None:
             self._since_s = time.monotonic()
-        elif time.monotonic() - self._since_s > LIMIT_S:
-            raise GaveUpError(f"gave up after {format_duration(LIMIT_S)}: {obstacle}")
+        elif time.monotonic() - self._since_s > self._limit_s:
+            raise GaveUpError(f"gave up after {format_duration(self._limit_s)}: {obstacle}")
 
 
 async def require_member(client: AsyncClient) -> None:

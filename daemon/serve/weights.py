@@ -15,7 +15,7 @@ from ..client.schemas import Backlog, ClusterStream, StreamState, StreamStatus, 
 from ..config.units import format_size
 from ..errors import Exit
 from .other_nodes import OtherNodes
-from .patience import WaitLimit, require_member
+from .patience import NODE_LIMIT_S, WaitLimit, require_member
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens progress bars. Their callback takes a stage's name, the bytes done and the total bytes."""
@@ -57,7 +57,7 @@ async def lease_current(
 
     Raises DaemonError if no version can come: see `patience`.
     """
-    goal, patience = _Goal(), WaitLimit()
+    goal, patience, absence = _Goal(), WaitLimit(), WaitLimit(NODE_LIMIT_S)
     with contextlib.ExitStack() as display:
         show = None
         while True:
@@ -93,9 +93,8 @@ async def lease_current(
                     show = show or display.enter_context(bars())
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
                 is_empty = status.current is None and status.progress is None
-                if awaited and not others.is_complete:
-                    obstacle = awaited[0]
-                elif status.state == StreamState.SEEDING:
+                absence.note(awaited[0] if awaited and not others.is_complete else "")
+                if status.state == StreamState.SEEDING:
                     obstacle = describe(status)
                 if not (awaited or status.head or status.progress):
                     awaited = (await _unheard(client, stream, goal))[0], False

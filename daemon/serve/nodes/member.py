@@ -32,7 +32,7 @@ from ..engine import STOP_S
 from ..engine_command import EngineCommand
 from ..older_copy import OlderCopy
 from ..other_nodes import FOLDER
-from ..patience import WaitLimit
+from ..patience import NODE_LIMIT_S, WaitLimit
 from ..processes import Processes, describe_exit
 from ..weights import describe
 from .credentials import Credentials, node_of
@@ -155,7 +155,7 @@ class MemberNode:
         and GaveUpError if it stays out of reach.
         """
         self._update(port=port)
-        patience = WaitLimit()
+        patience = WaitLimit(NODE_LIMIT_S)
         connector = aiohttp.TCPConnector(ssl=self._credentials.client, use_dns_cache=False)
         timeout, heard_s = aiohttp.ClientTimeout(_ANSWER_S), time.monotonic()
         async with contextlib.AsyncExitStack() as stack:

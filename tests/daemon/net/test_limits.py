@@ -11,7 +11,8 @@ from daemon.single import head_of, member_of, short_path, until
 from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.config.schema import Config, Limits
+from patchswarm.daemon.node.node import _threads
 from patchswarm.daemon.runtime.threads import Reserved
 
 STREAM = "qwen"
@@ -73,8 +74,17 @@ def test_the_thread_count_follows_the_setting_up_to_the_number_of_cores(asked, c
 
 async def test_a_rollout_host_leaves_most_cores_to_its_engine(root, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    for limit in "_quota_cores", "affordable_threads":  # the tests may run in a container
+        monkeypatch.setattr(f"patchswarm.storage.limits.{limit}", lambda: 64)
     async with head_of(root) as head, member_of(head, root) as member:
         assert [each.node.replica(STREAM).threads for each in (head, member)] == [64, 16]
+
+
+@pytest.mark.parametrize(("asked", "threads"), [("auto", 3), (12, 12)])
+def test_a_quota_lowers_only_the_automatic_thread_count(monkeypatch, asked, threads):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    monkeypatch.setattr("patchswarm.storage.limits._quota_cores", lambda: 3)
+    assert _threads(Config(limits=Limits(threads=asked)), is_head=True) == threads
 
 
 async def test_an_engine_is_answered_while_long_work_occupies_all_default_threads(root, tmp_path):

@@ -4,7 +4,7 @@ import asyncio
 import errno
 import shutil
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -85,18 +85,30 @@ async def test_two_live_runs_do_not_displace_each_other(root, runs):
         assert runs.in_ram(head) == "b"
 
 
-@pytest.mark.parametrize("obstacle", ["reader", "failed copy", "no gain"])
+@pytest.mark.parametrize("obstacle", ["reader", "full disk", "failed copy", "no gain"])
 async def test_a_baseline_that_cannot_help_stays_and_the_publish_goes_on(root, runs, monkeypatch, obstacle):
     async with head_of(root, baseline="auto") as head:
         await runs.publish(head, "a")
         if obstacle == "reader":
             await head.node.service.lease("a", None, 60.0)
+        elif obstacle == "full disk":
+            monkeypatch.setattr(ram_tenants, "Files", lambda: Mock(free_bytes=lambda _: 2 * SIZE))
         elif obstacle == "failed copy":
             monkeypatch.setattr(shutil, "copytree", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         else:
             runs.room = 0
         await runs.publish(head, "b")
         assert runs.in_ram(head) == "a"
+        runs.check_files(head)
+
+
+async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(root, runs, monkeypatch):
+    async with head_of(root, baseline="auto") as head:
+        await runs.publish(head, "a")
+        monkeypatch.setattr("patchswarm.daemon.publish.baseline.BaselinePlacement.chain", AsyncMock(return_value=None))
+        await runs.publish(head, "b")
+        slots = head.node.replicas["a"].slots
+        assert (slots.is_only_copy, slots.folder.is_in_ram) == (True, False)
         runs.check_files(head)
 
 

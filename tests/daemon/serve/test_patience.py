@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import fcntl
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -10,9 +11,11 @@ from daemon.nodes import make_head
 from support.streams import model, write_tree
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.client.errors import NotRunningError, UnavailableError
 from patchswarm.daemon.errors import HomeError, RefusedError, UnreachableError
-from patchswarm.daemon.serve import daemon, patience, train, weights
+from patchswarm.daemon.serve import daemon, main, patience, train, weights
+from patchswarm.daemon.serve.base import Repository
+from patchswarm.daemon.serve.nodes import member
 from patchswarm.daemon.serve.nodes.leader import Leader
 from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.patience import GaveUpError
@@ -56,7 +59,8 @@ async def test_serve_waits_for_a_first_version_until_the_host_is_no_member(head,
         await lease(head.config.local.socket)
 
 
-async def test_serve_gives_up_on_a_rank_that_never_joins(head, root):
+async def test_serve_gives_up_on_a_rank_that_never_joins(head, root, monkeypatch):
+    monkeypatch.setattr(weights, "NODE_LIMIT_S", 900)
     await head.publish("qwen", write_tree(root / "v1", model(1)))
     leader = Leader(Mock(count=2), {}, Mock(), Mock(), Mock(), 0, Mock())
     with pytest.raises(GaveUpError, match="node 1 has not joined"):
@@ -70,6 +74,52 @@ async def test_a_daemon_that_crashes_or_hangs_at_its_start_is_given_up(root, cod
         with pytest.raises(error):
             await daemon.DaemonSupervisor(processes, client, make_head(root / "h").home, "s", None, as_json=False).run()
     assert processes.run.call_count == starts
+
+
+async def test_a_daemon_that_has_answered_is_restarted_for_as_long_as_it_takes(root):
+    process = Mock(wait_for=AsyncMock(side_effect=[*[None, 1] * 50, HomeError.exit]))
+    processes = Mock(run=Mock(return_value=contextlib.nullcontext(process)))
+    client = Mock(streams=AsyncMock(side_effect=[[], *[NotRunningError("down")] * 49]))
+    with pytest.raises(HomeError):
+        await daemon.DaemonSupervisor(processes, client, make_head(root / "h").home, "s", None, as_json=False).run()
+    assert processes.run.call_count == 51
+
+
+async def test_the_wait_for_the_daemon_begins_after_the_download_of_the_base(root, monkeypatch):
+    async def download(*_, **__):
+        await asyncio.sleep(0)
+        events.append("downloaded")
+
+    events, engine = [], Mock(run=AsyncMock(side_effect=lambda _: events.append("engine")))
+    updater = Mock(__class__=main.SupervisedUpdater)
+    gateway = Mock(updater=updater, address=("127.0.0.1", 1), stop=AsyncMock())
+    monkeypatch.setattr(Repository, "download", download)
+    monkeypatch.setattr(daemon.DaemonSupervisor, "_run_once", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr(main, "EngineSupervisor", Mock(return_value=engine))
+    monkeypatch.setattr(main, "serve_gateway", Mock(return_value=contextlib.nullcontext(gateway)))
+    settings = Mock(home=make_head(root / "h").home, base=Repository("a/b", "", ""), engine=Mock(stream="s"))
+    async with asyncio.timeout(20), AsyncClient(root / "socket") as client, contextlib.AsyncExitStack() as stack:
+        host = main._Host(settings, client, stack, asyncio.Event(), processes=Mock())
+        await main._lead(host, Mock(grace_s=0), 1, root, None)
+    assert events == ["downloaded", "engine"]
+
+
+async def test_a_member_waits_a_day_for_its_leader(monkeypatch, clock):
+    monkeypatch.setattr(member, "REPORT_S", 0)
+    command = Mock(placement=Mock(leader="127.0.0.1", rank=1))
+    node = member.MemberNode(command, {}, Mock(client=True), Mock(), Mock(), 1, Mock(), Mock(), "")
+    node._ask = AsyncMock(return_value=member.Refusal("it does not answer"))
+    with pytest.raises(GaveUpError, match=r"node 0 .* it does not answer"):
+        await node.keep_contact(2)
+    assert clock.monotonic() > 86400
+
+
+def test_train_gives_up_on_a_lock_that_a_frozen_task_holds(root, clock):
+    clock.sleep = lambda _: None
+    with (root / "train.lock").open("a") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        with pytest.raises(GaveUpError, match=r"train\.lock"), train.seat_in(root, "train-a", "job", bool):
+            pass
 
 
 def test_only_a_requeued_job_waits_long_to_join(root, monkeypatch):
