@@ -17,6 +17,7 @@ from pathlib import PurePosixPath
 from typing import Final
 
 import msgspec
+import structlog
 from aiohttp import web
 
 from ....protocol.wire.reports import MAX_TEXT, UpdateCall
@@ -33,6 +34,10 @@ from .request_body import read_call
 from .trainer_numbers import PRIME, SLIME, step_of, trainer_number
 from .weights_checker import WeightsChecker
 
+_log: Final = structlog.get_logger(__name__)
+
+_REPORT_AFTER_S: Final = 3.0
+"""By then, a delayed call whose caller has gone is cancelled, and many ordinary ones are answered."""
 PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
 """The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
 
@@ -82,6 +87,7 @@ class _Waiting:
     call: _Call
     previous: str
     latest: Order
+    began_s: float
 
 
 class UpdateCalls:
@@ -104,7 +110,7 @@ class UpdateCalls:
         self._followers = followers
         self._limits = limits
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
-        self._waiting: list[_Waiting] = []
+        self._waiting: dict[str, _Waiting] = {}  # stream -> the last call that has arrived, while it waits
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Add the routes. Call this before adding the proxy's catch-all route."""
@@ -121,12 +127,16 @@ class UpdateCalls:
         router.add_post(CHECKER, self._checker.handle)
 
     def unpublished(self) -> list[UpdateCall]:
-        """Return each stream's newest call, if the latest version will not answer it."""
-        newest = {each.follower.target.stream: each for each in self._waiting if each.call.label}
+        """Return each stream's last call, if the latest version will not answer it.
+
+        An earlier call may still wait, on the connection of a dead router or trainer. It must not take the fleet back.
+        """
+        due_s = asyncio.get_running_loop().time() - _REPORT_AFTER_S
         return [
             UpdateCall(stream, each.call.folder, latest.order)
-            for stream, each in newest.items()
-            if each.follower.known and not self._answers(each, latest := identity(each.follower.known[0]))
+            for stream, each in self._waiting.items()
+            if each.began_s <= due_s and each.follower.known
+            if not self._answers(each, latest := identity(each.follower.known[0]))
         ]
 
     async def _acknowledge(self, _request: web.Request) -> web.Response:
@@ -148,6 +158,8 @@ class UpdateCalls:
         follower = self._follower(call.lora_name)
         with self._control.trainer_waits() if self._control else contextlib.nullcontext():
             applied = await self._wait(follower, call, request.headers.get(PREVIOUS_HEADER, ""))
+        if applied.label != call.label:
+            _log.info("a later step answers an update call", asked=call.label[:80], serving=applied.label)
         if self._checker:
             self._checker.updated()
         served = {
@@ -171,12 +183,15 @@ class UpdateCalls:
 
     @contextlib.contextmanager
     def _listed(self, waiting: _Waiting) -> Iterator[None]:
-        self._waiting.append(waiting)
+        stream = waiting.follower.target.stream
+        if waiting.call.label:
+            self._waiting[stream] = waiting
         try:
-            with self._gate.wanting(waiting.follower.target.stream):  # so that no reload waits for its turn
+            with self._gate.wanting(stream):  # so that no reload waits for its turn
                 yield
         finally:
-            self._waiting.remove(waiting)
+            if self._waiting.get(stream) is waiting:
+                del self._waiting[stream]
 
     async def _wait(self, follower: Follower, call: _Call, previous: str) -> Applied:
         """Without a label, wait for the stream's latest version."""
@@ -186,7 +201,7 @@ class UpdateCalls:
         # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
         latest = follower.head or (0, 0)
         applied, timeout_s = None, self._limits.load_s
-        waiting = _Waiting(follower, call, previous, latest)
+        waiting = _Waiting(follower, call, previous, latest, asyncio.get_running_loop().time())
         with contextlib.suppress(TimeoutError), self._listed(waiting):
             async with asyncio.timeout(timeout_s):
                 while True:

@@ -280,15 +280,14 @@ class Watcher:
         """Publish the earlier step for which an update call waits, if any. Return whether to poll again at once."""
         if (awaited := await self._awaited()) is None:
             return False
-        label, options, record = awaited.path.name, self._options, self._record
+        label, options = awaited.path.name, self._options
         folder = next((each for each in reversed(seen) if options.label_of(each.name) == label), None)
         if not (await asyncio.to_thread(self._is_unchanged, folder) if folder else label == _SLIME_BASE):
             return False
-        # prime-rl deletes the steps after the one from which it resumes, which bears out even a single host.
-        is_last_left = [folder] == seen[-1:] and record.latest is not None and record.history[record.latest].gone
         waits = f"an update call waits for {awaited.path}"
-        if not (awaited.has_majority or is_last_left):
-            self._say_once("", "waiting", f"{waits} at only {awaited.hosts} of {awaited.total} hosts")
+        if not awaited.has_majority:
+            remedy = f"if the trainer has resumed, publish those weights with --label {label}"
+            self._say_once("", "waiting", f"{waits} at only {awaited.hosts} of {awaited.total} hosts; {remedy}")
         elif not await asyncio.to_thread(awaited.is_in, options.directory):
             self._say_once("", "waiting", f"{waits}, which is not in {options.directory}")
         elif await self._caught_up() and (versions := await self._versions()) and versions[0].label != label:
@@ -321,6 +320,8 @@ class Watcher:
             self._record.finish(
                 folder.name, _done(folder, outcome="published", epoch=result.epoch, version=result.version)
             )
+        else:
+            source += f"; if --hf-checkpoint has changed, stop the run and publish that with --label {label}"
         self._say(Event("warning", f"warning: the trainer has asked for {label}, so the fleet returns to {source}"))
         self._say_published(folder.name if folder else label, result)
 

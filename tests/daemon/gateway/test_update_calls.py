@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from daemon.gateway.simulated import simulated
@@ -50,6 +51,26 @@ async def test_prime_rl_may_skip_steps_but_never_gets_an_earlier_runs_weights(op
     assert not (await asyncio.wait([restarted], timeout=10))[0]
     await node.commit(4, label="step_1")
     assert await restarted == 4
+
+
+@simulated
+async def test_only_the_last_call_is_reported_and_only_once_it_has_lasted(open_gateway, node, vllm, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.gateway.registration._register", register := AsyncMock())
+    await node.commit(4, label="step_4")
+    gateway = await open_gateway(vllm, wait_on_update_calls=True)
+    await gateway.at(4)
+    old = asyncio.create_task(gateway.ask("/update_weights", {"weight_dir": "step_2"}))
+
+    async def reported(after_s):
+        assert not (await asyncio.wait([old], timeout=after_s))[0]
+        return [each.folder for each in register.call_args.args[2].calls]
+
+    assert await reported(2) == []
+    assert await reported(5) == ["step_2"]
+    assert (await gateway.ask("/update_weights", {"weight_dir": "step_4"})).status == 200
+    assert await reported(5) == []
+    await node.commit(5, label="step_2")
+    assert (await old).json()["version"] == 5
 
 
 async def test_an_adapter_call_waits_for_the_adapters_stream(open_gateway, node, vllm):

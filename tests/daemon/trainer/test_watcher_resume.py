@@ -16,6 +16,7 @@ from support.streams import model, read_tree
 from daemon.gateway import host
 from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.gateway import registration
+from patchswarm.daemon.gateway.proxy import update_calls
 from patchswarm.daemon.trainer.watch.awaited import Awaited
 from patchswarm.protocol.wire.reports import UpdateCall
 
@@ -23,6 +24,7 @@ from patchswarm.protocol.wire.reports import UpdateCall
 @pytest.fixture
 async def cluster(root, monkeypatch):
     monkeypatch.setattr(registration, "RENEW_S", 0.05)
+    monkeypatch.setattr(update_calls, "_REPORT_AFTER_S", 0)
     async with Cluster(root) as running:
         await running.join("host")
         yield running
@@ -96,14 +98,14 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
     await cluster.watch()
     epoch = (await asyncio.to_thread(cluster.client().fleet, STREAM)).epoch
 
-    async def after_report(folder, latest=2):
+    async def after_report(folder, latest=2, node="host"):
         calls = [UpdateCall(STREAM, str(folder), (epoch, latest))]
-        cluster.nodes["host"].node.service.hosts.register(
+        cluster.nodes[node].node.service.hosts.register(
             "g", Registration(streams={STREAM: None}, calls=calls, ttl_s=99)
         )
         observe = cluster.head.node.service.hosts._observe
-        await cluster.until(lambda: len(observe(STREAM)) == len(cluster.nodes))
-        await cluster.until(lambda: calls[0] in [each.call for each in observe(STREAM)])
+        await cluster.until(lambda: sum(each.online for each in observe(STREAM)) == len(cluster.nodes))
+        await cluster.until(lambda: (node, calls[0]) in [(each.record.site, each.call) for each in observe(STREAM)])
         return "\n".join(each.text for each in await cluster.watch())
 
     assert await after_report(cluster.output / "step_1", latest=1) == ""
@@ -112,7 +114,14 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
     await cluster.join("other")
     assert "only 1 of 2 hosts" in await after_report(cluster.output / "step_1")
     shutil.rmtree(cluster.output / "step_2")
-    assert "published step_1 as version 3" in await after_report(cluster.output / "step_1")
+    await cluster.stop("other")
+    assert "only 1 of 2 hosts" in await after_report(cluster.output / "step_1")
+    await cluster.join("third")
+    assert "published step_1 as version 3" in await after_report(cluster.output / "step_1", node="third")
+    for label in "weight_v000000", "weight_v000001":
+        await cluster.publish(model(1), label=label)
+    await after_report("weight_v000000", 5)
+    assert "version 4; if --hf-checkpoint has changed" in await after_report("weight_v000000", 5, "third")
 
 
 def test_a_path_that_does_not_exist_here_is_compared_by_its_end(tmp_path):
