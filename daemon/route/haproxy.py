@@ -446,9 +446,11 @@ class Haproxy:
             ) from None
 
     async def wait_until_started(self) -> None:
-        """Return once the runtime API answers. Raises RouterError if the process exits first."""
+        """Return once the runtime API answers. Raises RouterError if the process exits or its folder goes first."""
         while True:
             self.check_running()
+            if not self._socket.parent.exists():
+                raise RouterError(f"{self._socket.parent} was deleted", remedy="keep cleaners out of TMPDIR")
             with contextlib.suppress(RouterError):
                 await self._run("show info", "Pid")
                 return

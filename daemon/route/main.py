@@ -83,6 +83,10 @@ class _Syncer:
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
+        if self.router not in (None, router):  # a successor has no servers or counters yet
+            self._steering = Steering()
+            for gateway in self._selector.gateways:
+                gateway.working = set()
         self.router = router
         async with self.outages.watching(router):
             while True:

@@ -152,7 +152,7 @@ async def test_haproxys_sockets_survive_a_cleaner_and_come_back_after_a_deletion
         await router.until_ready()
         async with streaming(cluster, router):
             assert list(router.tmp.glob("*/admin.sock"))
-            shutil.rmtree(router.tmp)
+            shutil.rmtree(router.tmp.rename(root / "deleted"))  # at once, because the router makes a new folder there
             await cluster.until(lambda: router.log.read_text().count("router ready") == 2)
             await router.until_ready()
         assert await router.version() == 1
