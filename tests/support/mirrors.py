@@ -6,13 +6,9 @@ import contextlib
 import functools
 import http.client
 import http.server
-import json
 import os
 import shutil
-import signal
-import subprocess
 import threading
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -20,13 +16,7 @@ from pathlib import Path
 
 import pytest
 from local_fleet import free_port
-
-S3_BUCKET = "weights"
-S3_ENVIRONMENT = {
-    "AWS_ACCESS_KEY_ID": "AKIA-of-the-tests",
-    "AWS_SECRET_ACCESS_KEY": "a-secret-of-the-tests",
-    "AWS_REGION": "us-east-1",
-}
+from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
 
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):
@@ -74,7 +64,7 @@ http {{
   server {{ listen 127.0.0.1:{port}; root {folder}; }}
 }}
 """)
-    with _running([program, "-p", str(scratch), "-c", str(scratch / "nginx.conf")], port, scratch / "said"):
+    with running([program, "-p", str(scratch), "-c", str(scratch / "nginx.conf")], port, scratch / "said"):
         yield f"http://127.0.0.1:{port}"
 
 
@@ -90,73 +80,17 @@ def s3_server(scratch: Path) -> Iterator[dict[str, str]]:
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     scratch.mkdir()
-    with _running([program, "-H", "127.0.0.1", "-p", str(port)], port, scratch / "said"):
+    with running([program, "-H", "127.0.0.1", "-p", str(port)], port, scratch / "said"):
         request = urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT")  # moto asks nobody who he is
         urllib.request.urlopen(request, timeout=30).close()
         yield {**S3_ENVIRONMENT, "AWS_ENDPOINT_URL": url}
 
 
-@contextlib.contextmanager
-def seaweedfs(scratch: Path) -> Iterator[str]:
+def seaweedfs(scratch: Path):
     """SeaweedFS on loopback with an empty bucket; its S3 endpoint. Skips where `weed` is not on the PATH."""
-    if (program := shutil.which("weed")) is None:
+    if shutil.which("weed") is None:
         pytest.skip("SeaweedFS is not installed: micromamba install -c conda-forge seaweedfs")
-    scratch.mkdir()
-    key = {"accessKey": S3_ENVIRONMENT["AWS_ACCESS_KEY_ID"], "secretKey": S3_ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
-    users = [{"name": "tests", "credentials": [key]}, {"name": "anonymous"}]  # the second makes the bucket
-    (scratch / "s3.json").write_text(json.dumps({"identities": [each | {"actions": ["Admin"]} for each in users]}))
-    ports = {
-        f"{part}.port{kind}": free_port() for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")
-    }
-    options = ports | {
-        "dir": scratch,
-        "ip": "127.0.0.1",
-        "ip.bind": "127.0.0.1",
-        "master.telemetry": "false",
-        "master.peers": "none",
-        "master.volumeSizeLimitMB": 16,
-        "volume.max": 32,
-        "volume.minFreeSpace": "1MiB",
-        "volume.preStopSeconds": 0,
-        "filer.localSocket": scratch / "filer.sock",
-        "s3.localSocket": scratch / "s3.sock",
-        "s3.port.iceberg": 0,
-        "s3.config": scratch / "s3.json",
-    }
-    command = [program, "-logtostderr", "server", "-s3", *(f"-{name}={value}" for name, value in options.items())]
-    try:
-        with _running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
-            url = f"http://127.0.0.1:{ports['s3.port']}"
-            urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()
-            yield url
-    finally:
-        for name, port in ports.items():  # no option moves these
-            Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
-
-
-@contextlib.contextmanager
-def _running(command: list[str], port: int, log: Path, stop: int = signal.SIGTERM) -> Iterator[None]:
-    """A server as long as the context lasts, from when it answers."""
-    with log.open("w") as said:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT)
-    try:
-        deadline = time.monotonic() + 60
-        while True:
-            assert process.poll() is None, f"{command[0]} ended:\n{log.read_text()}"
-            assert time.monotonic() < deadline, f"{command[0]} does not answer"
-            try:
-                urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5).close()
-            except urllib.error.HTTPError as error:
-                error.close()
-                break
-            except OSError:
-                time.sleep(0.05)  # no event tells when another program has begun to listen
-            else:
-                break
-        yield
-    finally:
-        process.send_signal(stop)
-        process.wait(30)
+    return run_seaweedfs(scratch)
 
 
 class S3Front(http.server.ThreadingHTTPServer):

@@ -9,10 +9,11 @@ import os
 import shutil
 import sys
 import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+import targets
 from local_fleet import CommandError, termination_as_exit
 from real_engines.install import install
 from real_engines.launch import LaunchError, isolate
@@ -21,6 +22,8 @@ from patchswarm.daemon.errors import DaemonError
 from patchswarm.daemon.route.haproxy import find_haproxy
 
 from .cluster import run_cluster
+from .outages import plan
+from .outages.cluster import run_replaceable_cluster
 
 MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MIN_STEPS: Final = 5
@@ -31,7 +34,7 @@ class Trainer:
     """A choice of --trainer. `run` names a class like `run.Run`.
 
     With `moe`, the model is always a tiny MoE. With `tools`, it is always a tiny model that has learned to call a tool.
-    With `vision`, it is always a tiny vision model.
+    With `vision`, it is always a tiny vision model. With `outages`, the head fails instead of a host.
     """
 
     run: str
@@ -39,6 +42,7 @@ class Trainer:
     moe: bool = False
     tools: bool = False
     vision: bool = False
+    outages: bool = False
 
 
 _LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
@@ -50,6 +54,7 @@ TRAINERS: Final = {
     "verl-async": Trainer("verl_run.AsyncRun", (*_LOGPROBS, "--enable-return-routed-experts"), moe=True),
     "verl-vision": Trainer("verl_run.VisionRun", _LOGPROBS, vision=True),
 }
+OUTAGE_RUNS: Final = {"trl": "outages.runs.TrlRun", "verl": "outages.runs.VerlRun"}
 
 
 def download() -> Path:
@@ -60,12 +65,12 @@ def download() -> Path:
     return Path(snapshot_download(MODEL, allow_patterns=files))
 
 
-def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path: Path | None) -> list[str]:
-    """Run the loop, with a tiny model if `model` is None. Returns the failed checks."""
+def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
+    """Run the loop, with a tiny model if `model` is None. Returns the finished run."""
     from real_engines.models import write_model
     from real_engines.vision_model import write_vision_model
 
-    module, name = trainer.run.split(".")
+    module, name = trainer.run.rsplit(".", 1)
     if trainer.tools:
         from .tool_task import teach, write_tool_model
 
@@ -73,47 +78,68 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path
     if trainer.vision:
         model = write_vision_model(root / "model")
     model = model or write_model(root / "model", moe=trainer.moe)
-    print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
-    with run_cluster(root, trainer.engine_arguments) as cluster:
+    hosts = "a vLLM host" if trainer.outages else "two vLLM hosts"
+    print(f"starting a head node, a router and {hosts}; logs are in {root}", flush=True)
+    with (run_replaceable_cluster if trainer.outages else run_cluster)(root, trainer.engine_arguments) as cluster:
         for name in [name for name in os.environ if name.startswith("PATCHSWARM_")]:
             del os.environ[name]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)
         run = getattr(importlib.import_module(f".{module}", __package__), name)(cluster, model, steps, root / "output")
         run.train()
-    if json_path is not None:
-        json_path.write_text(json.dumps({"steps": [asdict(each) for each in run.steps], "failures": run.failures}))
-    return list(run.failures)
+    return run
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="demo_rl", description=__doc__)
     parser.add_argument("--trainer", choices=TRAINERS, default="trl")
     parser.add_argument("--tiny", action="store_true", help=f"use a small random model instead of {MODEL}")
-    parser.add_argument("--steps", type=int, default=6)
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--steps", type=int, default=6)
+    length.add_argument("--outages", action="store_true", help="restart, power off and replace the head")
     parser.add_argument("--json", type=Path, metavar="FILE")
     arguments = parser.parse_args()
     if arguments.steps < MIN_STEPS:
         parser.error(f"a host needs at least {MIN_STEPS} steps to die and rejoin")
+    trainer, steps = TRAINERS[arguments.trainer], arguments.steps
+    if arguments.outages:
+        if arguments.trainer not in OUTAGE_RUNS:
+            parser.error(f"--outages needs --trainer {' or '.join(OUTAGE_RUNS)}")
+        trainer, steps = replace(trainer, run=OUTAGE_RUNS[arguments.trainer], outages=True), plan.STEPS
     quiet = ("HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_PROGRESS_BARS", "TRL_EXPERIMENTAL_SILENCE")
     os.environ.update(dict.fromkeys(quiet, "1"), TRANSFORMERS_VERBOSITY="error")
     find_haproxy()
     install("vllm")
-    trainer = TRAINERS[arguments.trainer]
     model = None if arguments.tiny or trainer.moe or trainer.tools or trainer.vision else download()
     isolate()
     root = Path(tempfile.mkdtemp(prefix="patchswarm-"))
     try:
         with termination_as_exit():
-            failures = demo(root, trainer, model, arguments.steps, arguments.json)
+            run = demo(root, trainer, model, steps)
     finally:
         for home in root.glob("*/config.toml"):  # a failure keeps the logs, but not the checkpoints
             shutil.rmtree(home.parent, ignore_errors=True)
-    for failure in failures:
-        print(f"FAILED: {failure}", file=sys.stderr)
-    if not failures:
+    code = _conclude(run, trainer, arguments.json)
+    if not code:
         shutil.rmtree(root)
+    return code
+
+
+def _conclude(run: Any, trainer: Trainer, json_path: Path | None) -> int:
+    """Print and save the results, and return the exit code."""
+    for failure in run.failures:
+        print(f"FAILED: {failure}", file=sys.stderr)
+    document = {"steps": [asdict(each) for each in run.steps], "failures": run.failures}
+    if trainer.outages:
+        if not run.failures:
+            print("ok: no sample was lost, no number was signed twice, and the host has the trainer's BF16 weights")
+        document["recoveries"] = [asdict(each) for each in run.recoveries]
+        code = targets.close(document, plan.targets_of(run.recoveries), json_path)
+        return 1 if run.failures else code
+    if json_path is not None:
+        json_path.write_text(json.dumps(document))
+    if not run.failures:
         print("ok: every rollout met its constraint; both hosts' files and engines equal the trainer's BF16 weights")
-    return int(bool(failures))
+    return int(bool(run.failures))
 
 
 if __name__ == "__main__":

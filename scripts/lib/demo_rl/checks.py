@@ -44,6 +44,7 @@ class Checks:
         self.steps: list[Step] = []
         self.failures: list[str] = []
         self._cluster = cluster
+        self._observer = cluster.head
         self._victim = cluster.hosts[-1]
         self._rollouts: Counter[str] = Counter()
 
@@ -89,7 +90,7 @@ class Checks:
         self, step: int, reward: float, version: int, changed: float, patch_bytes: int, stepped_s: float
     ) -> None:
         """Wait until a step is served, and print it. `stepped_s` is the monotonic time of the optimizer's update."""
-        client = self._cluster.head.client
+        client = self._observer.client
         client.wait_fleet(STREAM, version, timeout_s=TIMEOUT_S)
         served_s = time.monotonic() - stepped_s
         methods = [each.method for host in client.fleet(STREAM).hosts if host.online for each in host.gateways]

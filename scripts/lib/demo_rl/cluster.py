@@ -52,7 +52,7 @@ class Host:
 
     def start(self) -> None:
         """Start it. The engine starts once the stream has a version."""
-        self._process = _spawn(self.node, "serve", self._arguments, self._environment)
+        self._process = spawn(self.node, "serve", self._arguments, self._environment)
 
     def wait_ready(self, timeout_s: float = 900.0) -> None:
         """Wait until it serves a version. Raises CommandError."""
@@ -142,12 +142,13 @@ def run_cluster(
         for host in hosts:
             stack.callback(host.kill)
             host.start()
-        router = stack.enter_context(_spawn(head, "route", ["--listen", address], clean_environment()))
+        router = stack.enter_context(spawn(head, "route", ["--listen", address], clean_environment()))
         stack.callback(router.terminate)
         yield Cluster(head, hosts, f"http://{address}", token)
 
 
-def _spawn(node: Node, command: str, arguments: Sequence[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
+def spawn(node: Node, command: str, arguments: Sequence[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
+    """Start one of a node's commands for the stream, with its own log."""
     with node.log.with_stem(f"{node.name}-{command}").open("ab") as log:
         line = [*node.program, command, "--stream", STREAM, "--home", str(node.home), *arguments]
         return subprocess.Popen(line, cwd=node.home.parent, stdout=log, stderr=log, env=environment)

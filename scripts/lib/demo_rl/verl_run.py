@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import signal
-import subprocess
-import time
 from collections import Counter, defaultdict
 from pathlib import Path
-from statistics import mean
 from typing import Any, Final
-from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
-from local_fleet import CommandError, Node
+from local_fleet import Node
 from ray_isolation import ray_environment
 from real_engines.models import read_tensors
 from real_engines.vision_model import noise
 from safetensors.torch import load_file
 
-from .checks import Checks
 from .cluster import STREAM, Cluster
+from .job import Job
 
 HERE: Final = Path(__file__).parent
 TOPICS: Final = ("foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "trains", "winter")
 ROLLOUT: Final = "actor_rollout_ref.rollout"
 STALENESS_LIMIT: Final = 2
 RESUME_STEP: Final = 3
-_SILENCE_S: Final = 1800.0
 
 _GRPO: Final = f"""
     algorithm.adv_estimator=grpo data.train_batch_size=2 data.max_prompt_length=96 data.max_response_length=16
@@ -70,20 +63,12 @@ _VISION: Final = f"""
 """
 
 
-class _Run:
-    """Runs verl's jobs and takes their reports. `failures` lists the checks that did not hold."""
+class _Run(Job):
+    """Runs verl's jobs."""
 
     def __init__(self, cluster: Cluster, model: Path, steps: int, output: Path) -> None:
-        self._checks = Checks(cluster)
-        self.steps, self.failures = self._checks.steps, self._checks.failures
-        self._cluster, self._model, self._last_step, self._output = cluster, model, steps, output
-        self._rollouts: list[dict[str, Any]] = []
+        super().__init__(cluster, model, steps, output)
         self._sessions: dict[str, list[dict[str, Any]]] = defaultdict(list)
-        self._error: Exception | None = None
-
-    def on_rollout(self, **rollout: Any) -> None:
-        """Note what the reward function saw."""
-        self._rollouts.append(rollout)
 
     def on_turn(self, session: str, turn: dict[str, Any]) -> None:
         """Note one generation of a trajectory."""
@@ -96,16 +81,6 @@ class _Run:
             "reward_model": {"ground_truth": ""},
             "extra_info": {"index": index},
         }
-
-    def _take_rollouts(self) -> tuple[float, list[tuple[int, int, str]]]:
-        """Return the mean reward and the labels of the rollouts since the last call."""
-        taken, self._rollouts = self._rollouts, []
-        labels = [(each["weight_version"], each["weight_version_end"], each["gateway"]) for each in taken]
-        return mean(each["reward"] for each in taken), labels
-
-    def _check_served(self, step: int, reward: float, stepped_s: float, metrics: dict[str, float]) -> None:
-        version, changed, size = (metrics[f"patchswarm/{n}"] for n in ("version", "changed_fraction", "patch_bytes"))
-        self._checks.check_served(step, reward, int(version), changed, int(size), stepped_s)
 
     def _check_weights(self) -> None:
         """Compare the hosts with the checkpoint that verl itself gathered and saved."""
@@ -130,53 +105,24 @@ class _Run:
             f"trainer.default_local_dir={self._output}",
             f"+ray_kwargs.ray_init._temp_dir={self._output.parent}/ray",
         ]
-        log = self._output.with_name("verl.log")
-        with SimpleXMLRPCServer(("127.0.0.1", 0), logRequests=False, allow_none=True) as server, log.open("ab") as file:
-            server.register_function(self._report, "report")
-            server.timeout = 0.2
-            server.socket.listen(256)
-            environment = os.environ | ray_environment(self._output / "home")
-            environment.pop("PYTHONDONTWRITEBYTECODE", None)  # each of a dozen processes would compile verl and Ray
-            environment |= {
-                "PYTHONPATH": str(HERE.parent),
-                "VERL_USE_EXTERNAL_MODULES": "demo_rl.verl_cpu,demo_rl.verl_task",
-                "VERL_ENGINE_DEVICE": "cuda",
-                "VERL_ENGINE_VENDOR": "nvidia",
-                "VERL_FILE_LOGGER_PATH": str(metrics),
-                "DEMO_RL_URL": f"http://127.0.0.1:{server.server_address[1]}",
-                "DEMO_RL_HOMES": json.dumps([str(node.home) for node in nodes]),
-                "OMP_NUM_THREADS": "1",
-                "TORCHDYNAMO_DISABLE": "1",
-                "RAY_enable_worker_prestart": "0",
-                "RAY_worker_niceness": "0",  # at the default of 15, workers starve on a busy machine
-                "RAY_memory_monitor_refresh_ms": "0",
-            }
-            print(f"starting verl with {len(nodes)} FSDP2 rank(s)", flush=True)
-            job = subprocess.Popen(
-                command, cwd=self._output, env=environment, stdout=file, stderr=file, start_new_session=True
-            )
-            try:
-                self._reported_s = time.monotonic()
-                while job.poll() is None and self._error is None:
-                    server.handle_request()
-                    if time.monotonic() > self._reported_s + _SILENCE_S:
-                        raise CommandError(f"verl has made no progress for {_SILENCE_S:g} s; see {log}")
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(job.pid, signal.SIGKILL)
-                job.wait()
-        if self._error is not None:
-            raise self._error
-        if job.returncode:
-            raise CommandError(f"verl failed; see {log}:\n{log.read_text(errors='replace')[-6000:]}")
+        environment = os.environ | ray_environment(self._output / "home")
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)  # each of a dozen processes would compile verl and Ray
+        environment |= {
+            "PYTHONPATH": str(HERE.parent),
+            "VERL_USE_EXTERNAL_MODULES": "demo_rl.verl_cpu,demo_rl.verl_task",
+            "VERL_ENGINE_DEVICE": "cuda",
+            "VERL_ENGINE_VENDOR": "nvidia",
+            "VERL_FILE_LOGGER_PATH": str(metrics),
+            "DEMO_RL_HOMES": json.dumps([str(node.home) for node in nodes]),
+            "OMP_NUM_THREADS": "1",
+            "TORCHDYNAMO_DISABLE": "1",
+            "RAY_enable_worker_prestart": "0",
+            "RAY_worker_niceness": "0",  # at the default of 15, workers starve on a busy machine
+            "RAY_memory_monitor_refresh_ms": "0",
+        }
+        print(f"starting verl with {len(nodes)} FSDP2 rank(s)", flush=True)
+        self._follow("verl", command, environment)
         return [json.loads(line)["data"] for line in metrics.read_text().splitlines()]
-
-    def _report(self, kind: Any, fields: Any) -> None:
-        try:
-            getattr(self, kind)(**json.loads(fields))
-        except Exception as error:  # raised by `_job`
-            self._error = error
-        self._reported_s = time.monotonic()
 
 
 class SyncRun(_Run):
@@ -186,7 +132,7 @@ class SyncRun(_Run):
 
     def train(self) -> None:
         """Train, then compare every host with the trainer."""
-        with contextlib.ExitStack() as self._generating:
+        with self._generating:
             logged = self._job([self._cluster.head], self._last_step, self._overrides)
         self._checks.check_rejoined()
         self._check_weights()
@@ -199,16 +145,6 @@ class SyncRun(_Run):
             self.failures.append("the engines' logprobs are not those of the actor")
         if any(each["training/off_policy/trajectory_staleness_worst/max"] for each in logged):
             self.failures.append("verl counted an on-policy rollout as stale")
-
-    def on_update(self, step: int, stepped_s: float, metrics: dict[str, float]) -> None:
-        """End a step and begin the next. verl waits for this."""
-        self._generating.close()
-        if step:
-            reward, labels = self._take_rollouts()
-            self._checks.check_rollouts(step, labels)
-            self._check_served(step, reward, stepped_s, metrics)
-        if step < self._last_step:
-            self._generating.enter_context(self._checks.generating(step + 1))
 
 
 class VisionRun(SyncRun):

@@ -8,20 +8,16 @@ import json
 import os
 import string
 import time
-import xmlrpc.client
 from typing import Any, Final
 
 from patchswarm.daemon.integrations.verl_backend.backend import FleetReplica
 from patchswarm.daemon.integrations.verl_backend.generator import Generator
 
+from .reports import report
+
 TURN_TOKENS: Final = 16
 """A random model rarely ends its answer, and would spend a whole trajectory's budget on the first turn."""
-
-
-def report(kind: str, **fields: Any) -> None:
-    """Call a method of the demo's run, and wait for it."""
-    with xmlrpc.client.ServerProxy(os.environ["DEMO_RL_URL"]) as demo:
-        demo.report(kind, json.dumps(fields))
+_HAS_OUTAGES: Final = "DEMO_RL_OUTAGES" in os.environ
 
 
 def compute_score(solution_str: str, extra_info: dict[str, Any], **_: Any) -> float:
@@ -35,6 +31,8 @@ def compute_score(solution_str: str, extra_info: dict[str, Any], **_: Any) -> fl
 def _reporting_turns(generate: Any) -> Any:
     @functools.wraps(generate)
     async def wrapper(self: Any, session: str, prompt_ids: list[int], sampling: Any, **media: Any) -> Any:
+        if _HAS_OUTAGES and session:
+            await asyncio.to_thread(report, "on_requests", count=1)
         output = await generate(self, session, prompt_ids, {**sampling, "max_tokens": TURN_TOKENS}, **media)
         if session:
             experts = None if output["routed_experts"] is None else output["routed_experts"].tolist()
@@ -49,6 +47,8 @@ def _reporting_turns(generate: Any) -> Any:
 def _reporting_updates(update: Any) -> Any:
     @functools.wraps(update)
     async def wrapper(self: Any, workers: list[Any], step: int) -> Any:
+        if _HAS_OUTAGES:
+            report("on_publish", step=step)
         stepped_s = time.monotonic()
         if metrics := await update(self, workers, step):
             report("on_update", step=step, stepped_s=stepped_s, metrics=metrics)
@@ -59,6 +59,6 @@ def _reporting_updates(update: Any) -> Any:
 
 Generator.generate = _reporting_turns(Generator.generate)  # type: ignore[method-assign]
 FleetReplica.update = _reporting_updates(FleetReplica.update)  # type: ignore[method-assign]
-# Each rank stands for a trainer node with its own daemon.
-if "RANK" in os.environ:
+# Each rank stands for a trainer node with its own daemon. With outages, `train` names the home.
+if "RANK" in os.environ and not _HAS_OUTAGES:
     os.environ["PATCHSWARM_HOME"] = json.loads(os.environ["DEMO_RL_HOMES"])[int(os.environ["RANK"])]

@@ -44,13 +44,18 @@ class LaunchError(Exception):
     """An engine did not start. The message ends with its log."""
 
 
+def is_isolated() -> bool:
+    """Return whether `isolate` has given this program its own network namespace."""
+    return bool(os.environ.get(_ISOLATED))
+
+
 def isolate() -> None:
     """Restart this program in a network namespace that has only loopback, unless it is already in one.
 
     torch's rendezvous listens on every interface. Install engines and download models before calling this.
     Prints a warning and returns if the system does not allow namespaces.
     """
-    if os.environ.get(_ISOLATED):
+    if is_isolated():
         return
     user = ["--map-root-user"] if os.geteuid() else []
     enter = ["unshare", "--net", *user, "sh", "-c", 'PATH="$PATH:/usr/sbin:/sbin" ip link set lo up && exec "$@"', "sh"]

@@ -1,0 +1,1 @@
+"""Train through restarts, power cuts and replacements of the head."""
