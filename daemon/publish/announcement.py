@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ...protocol.ids import short
+from ...protocol.ids import digest, short
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries
 from ...protocol.wire.manifest import (
     BlobRef,
@@ -27,6 +27,7 @@ from ...protocol.wire.manifest import (
     TransitionPart,
 )
 from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.serialization import pack
 from ...storage.errors import StorageError
 from ..replica.building.patch_reader import read_blob
 from .context import PublishContext, Signed, signed
@@ -76,8 +77,8 @@ class Announcer:
             self._forget()
 
     def digest(self, manifest: Manifest) -> bytes:
-        """Return the digest by which patches name a version."""
-        return signed(ObjectKind.MANIFEST, manifest, self._key)[1]
+        """Return the digest by which patches name a version. Nothing is signed before its number is claimed."""
+        return digest(manifest.domain + pack(manifest))
 
     def sign(self, *records: Record) -> list[Signed]:
         """Return the records' signed headers, then the signed records. Peers drop a record whose header they lack."""
