@@ -146,7 +146,7 @@ def search(put_back):
     rule, first = BUGS[put_back]
     with pytest.MonkeyPatch.context() as patch:
         fits = put_back(patch)
-    seeds = (*range(first, SEEDS), *range(first))
+    seeds = (seed for seed in (*range(first, SEEDS), *range(first)) if not Scenario.of(seed).loses_head)
     fitting = (seed for seed in seeds if fits(Scenario.of(seed), [step.operation for step in plot(seed)]))
     tried = []
     for seed in itertools.islice(fitting, TRIES):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from patchswarm.daemon.mirror.bucket import BucketError, Got, NotThereError, Revision, TooLongError
 from patchswarm.protocol.ids import digest
 
+from .scheduler import Host
 from .world import World
 
 URL: Final = "file:///simulated/mirror"
@@ -22,6 +23,10 @@ class Store:
     def __init__(self, world: World) -> None:
         self.objects: dict[str, bytes] = {}
         self.failing = 0.0
+        self.detours: dict[Host, float] = {}
+        """The mean delays of machines that have a path of their own, which no partition cuts."""
+        self.on_travel: Callable[[], None] = lambda: None
+        """Is called when a request or an answer sets out."""
         self._world = world
 
     async def check(self) -> None:
@@ -82,7 +87,9 @@ class Store:
         return {path.rpartition("/")[2]: len(self.objects[path]) for path in below}
 
     async def _travel(self) -> None:
-        scheduler = self._world.scheduler
-        await asyncio.sleep(scheduler.random.expovariate(50))
-        if scheduler.process.host in self._world.network.isolated or scheduler.random.random() < self.failing:
+        scheduler, host = self._world.scheduler, self._world.scheduler.process.host
+        self.on_travel()
+        await asyncio.sleep(scheduler.random.expovariate(1 / self.detours.get(host, 0.02)))
+        is_cut_off = host in self._world.network.isolated and host not in self.detours
+        if is_cut_off or scheduler.random.random() < self.failing:
             raise BucketError(f"{URL}: the request timed out")

@@ -33,9 +33,10 @@ class Fleet:
         self.is_untroubled = True
         """Whether nothing has happened yet that would excuse a failed publish."""
         self.backups: list[Path] = []
-        self.require(head, "init", "--site", "a", "--listen", f"{head.host.address}:7340")
+        mirror = ["--mirror", URL] if world.scenario.is_fenced else []
+        self.require(head, "init", "--site", "a", "--listen", head.address, *mirror)
         self._configure(head)
-        self._token = self.require(head, "invite", "--uses", 1000)
+        self.token = self.require(head, "invite", "--uses", 1000).splitlines()[-1]  # a warning may precede it
         if world.scenario.has_documented_disk:
             fixed_bytes = head.disk.used_bytes + MARGIN_BYTES + _RECORDS_BYTES
             head.capacity_bytes = fixed_bytes + int(_DOCUMENTED_MODELS * world.scenario.model_bytes)
@@ -58,7 +59,9 @@ class Fleet:
             self.world.fail("progress", f"{arguments[0]} fails on {machine}: {process.error}")
         return process.output.strip()
 
-    def join(self, role: Role = Role.HOST, *, on_demand: bool | None = None, settings: str = "") -> Machine | None:
+    def join(
+        self, role: Role = Role.HOST, *, on_demand: bool | None = None, settings: str = "", listens: bool = True
+    ) -> Machine | None:
         """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`.
 
         `settings` are further lines for [storage].
@@ -67,11 +70,11 @@ class Fleet:
         site = world.random.choice("ab") if role is Role.HOST and world.scenario.has_two_sites else "a"
         machine.is_on_demand = role is Role.HOST and (world.chance(0.7) if on_demand is None else on_demand)
         options = ["--site", site, *(["--rebuild", "on_demand"] if machine.is_on_demand else [])]
-        if machine.command("join", self._token, "--listen", f"{machine.host.address}:7340", *options).code:
+        if machine.command("join", self.token, "--listen", machine.address if listens else "", *options).code:
             machine.destroy()
             del self.audit.of[machine]
             return None
-        world.count(f"{role} joins", f"{machine} {' '.join(options)}")
+        world.count(f"{role} joins{'' if listens else ' that only dials out'}", f"{machine} {' '.join(options)}")
         self._configure(machine, settings)
         self.machines.append(machine)
         self.start(machine)
@@ -141,7 +144,7 @@ class Fleet:
         if scenario.retain_versions:
             text = text.replace("\n[storage]\n", f"\n[storage]\nretain_versions = {scenario.retain_versions}\n")
         if machine.role is Role.HEAD:
-            if scenario.has_mirror:
+            if scenario.has_mirror and not scenario.is_fenced:
                 text = text.replace("\n[mirror]\n", f'\n[mirror]\nurl = "{URL}"\n')
             keys = {"anchor_every": scenario.anchor_every, "full_every": scenario.full_every}
             text += f"[stream.{STREAM}]\n" + "".join(f"{key} = {value}\n" for key, value in keys.items() if value)

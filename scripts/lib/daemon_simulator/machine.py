@@ -44,6 +44,8 @@ class Machine:
         ram_bytes = _PLENTY_BYTES if world.scenario.has_ram or role is Role.HOST else 0
         self.ram = world.disks.add(world.folder / f"{self.name}-ram", ram_bytes, in_memory=True)
         self.home = self.disk.root / "home"
+        self.options: list[object] = []
+        """Those of its `daemon` command."""
         self.is_on_demand = False
         self.is_scheduled = False
         """Whether its daemon runs only under `train`."""
@@ -54,6 +56,11 @@ class Machine:
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def address(self) -> str:
+        """Where its daemon listens for peers, unless `train` runs it."""
+        return f"{self.host.address}:7340"
 
     @property
     def socket(self) -> Path:
@@ -104,7 +111,7 @@ class Machine:
         """Turn it on, and start its daemon unless that runs or is left to `train`."""
         self.host.is_on = True
         if not (self.is_up or self.is_scheduled):
-            daemon = programs.command(self._world, self.host, ["daemon", "--home", self.home], {})
+            daemon = programs.command(self._world, self.host, ["daemon", "--home", self.home, *self.options], {})
             self._world.until(lambda: daemon.code is not None or self.ask(Client.streams) is not None, 60)
             self.failure = str(daemon.error or "")
 

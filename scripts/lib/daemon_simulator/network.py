@@ -21,7 +21,7 @@ from .scheduler import Host, Scheduler
 Address = tuple[str, int]
 _RETRANSMIT_S: Final = 0.5
 _KEEPALIVE_S: Final = 30.0
-"""A connection is reset when its path has been cut for this long."""
+"""A connection is reset when its path has been cut for this long, unless its socket asks for less."""
 
 
 @dataclass(eq=False)
@@ -30,6 +30,8 @@ class _End:
 
     host: Host
     socket: _socket.socket
+    inode: int
+    """That of the other half, which its process holds."""
     arriving: deque[bytes] = field(default_factory=deque)
     has_ended: bool = False
     other: _End = field(init=False)
@@ -46,7 +48,8 @@ class Network:
         self._scheduler = scheduler
         self._delay_s = delay_s
         self._names: dict[int, tuple[Address, Address]] = {}
-        self._listeners: dict[Address, tuple[_socket.socket, deque[_socket.socket]]] = {}
+        self._listeners: dict[tuple[Host, int], tuple[_socket.socket, deque[_socket.socket]]] = {}
+        self._timeouts_s: dict[int, float] = {}
         self._ports = itertools.count(32768)
         self._ends: dict[int, _End] = {}
         self._readable = select.epoll()
@@ -58,15 +61,16 @@ class Network:
 
     def bind(self, descriptor: int, port: int) -> None:
         """Make a socket a listener, which has one byte to read for each waiting connection."""
-        address = self._scheduler.process.host.address, port or next(self._ports)
-        if self._is_listening(address):
+        host = self._scheduler.process.host
+        address = host.address, port or next(self._ports)
+        if self._is_listening((host, address[1])):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        self._listeners[address] = self._attach(descriptor, address, address), deque()
+        self._listeners[host, address[1]] = self._attach(descriptor, address, address), deque()
 
     def accept(self, descriptor: int, address: Address) -> int:
         """Return the descriptor of a listener's next connection. Raises BlockingIOError."""
         os.read(descriptor, 1)
-        return self._listeners[address][1].popleft().detach()
+        return self._listeners[self._scheduler.process.host, address[1]][1].popleft().detach()
 
     def connect(self, descriptor: int, address: Address) -> None:
         """Connect a socket. Over a cut path, it then hears nothing. Raises ConnectionRefusedError."""
@@ -75,18 +79,22 @@ class Network:
         if not self._reaches(source, target):
             self._scheduler.call_later(_KEEPALIVE_S, self._attach(descriptor, own, address).close)
             return
-        if not self._is_listening(address):
+        if not self._is_listening((target, address[1])):
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         accepted = _socket.socket(_socket.AF_UNIX)
-        near = _End(source, self._attach(descriptor, own, address))
-        far = _End(target, self._attach(accepted.fileno(), address, own))
+        near = _End(source, self._attach(descriptor, own, address), os.fstat(descriptor).st_ino)
+        far = _End(target, self._attach(accepted.fileno(), address, own), os.fstat(accepted.fileno()).st_ino)
         near.other, far.other = far, near
         for end in (near, far):
             self._ends[end.socket.fileno()] = end
             self._readable.register(end.socket, select.EPOLLIN)
-        bell, waiting = self._listeners[address]
+        bell, waiting = self._listeners[target, address[1]]
         waiting.append(accepted)
         bell.send(b"\0")
+
+    def set_timeout(self, descriptor: int, timeout_s: float) -> None:
+        """Set TCP_USER_TIMEOUT."""
+        self._timeouts_s[os.fstat(descriptor).st_ino] = timeout_s
 
     def reset(self, host: Host) -> None:
         """Break all of a machine's connections."""
@@ -96,7 +104,7 @@ class Network:
     def _reaches(self, one: Host, other: Host) -> bool:
         return one.is_on and other.is_on and (one in self.isolated) == (other in self.isolated)
 
-    def _is_listening(self, address: Address) -> bool:
+    def _is_listening(self, address: tuple[Host, int]) -> bool:
         try:
             self._listeners[address][0].send(b"")
         except (KeyError, OSError):
@@ -127,7 +135,7 @@ class Network:
         if not self._reaches(source.host, target.host):
             if not source.host.is_on:  # what it had yet to send is lost
                 target.arriving = deque([b""])
-            if waited_s < _KEEPALIVE_S:
+            if waited_s < min(self._timeouts_s.get(target.inode, _KEEPALIVE_S), _KEEPALIVE_S):
                 self._scheduler.call_later(_RETRANSMIT_S, self._send, source, waited_s + _RETRANSMIT_S)
             else:
                 self._close(source)

@@ -12,6 +12,7 @@ from typing import Final
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import DaemonError
+from patchswarm.daemon.pki.term import ReplacedError
 
 from .scheduler import Host, Process
 from .world import World
@@ -37,7 +38,8 @@ def command(world: World, host: Host, arguments: Sequence[object], environment: 
         if error is not None and process.code:
             world.note(host.name, f"{name} exits with {process.code}: {error}")
             is_refusal = name != "daemon" and (isinstance(error, DaemonError) or hasattr(error, "exit_code"))
-            if not (is_refusal or _FULL_DISK.search(str(error))):
+            is_replaced = world.scenario.loses_head and isinstance(error, ReplacedError)
+            if not (is_refusal or is_replaced or _FULL_DISK.search(str(error))):
                 world.crash("crash", f"{name} on {host.name}", error)
 
     process = world.spawn(host, name, run, **environment)

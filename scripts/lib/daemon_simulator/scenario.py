@@ -6,7 +6,7 @@ See Groce et al., "Swarm Testing" (ISSTA 2012).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random
 from typing import Final
@@ -31,6 +31,8 @@ class Scenario:
     """How many join before the first publish."""
     model_bytes: int = 96 << 10
     has_mirror: bool = False
+    loses_head: bool = False
+    """Whether the story is one of the package `failover`."""
     has_ram: bool = True
     """Whether /dev/shm has room for a baseline."""
     has_documented_disk: bool = False
@@ -50,9 +52,30 @@ class Scenario:
     delay_s: float = 0.001
     work_s: float = 0.001
 
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the head is made with `init --mirror`."""
+        return self.loses_head and self.has_mirror
+
     @classmethod
     def of(cls, seed: int) -> Scenario:
         """Return a seed's scenario."""
+        usual, random = cls._usual(seed), Random(f"failover 331 {seed}")  # noqa: S311
+        if random.random() >= 0.2:
+            return usual
+        return replace(
+            usual,
+            loses_head=True,
+            kind=random.choices(list(Kind), (25, 10, 65))[0],
+            hosts=random.choice((1, 1, 2)),
+            has_mirror=random.random() < 0.8,
+            model_bytes=cls.model_bytes,
+            has_documented_disk=False,
+            full_every=0,
+        )
+
+    @classmethod
+    def _usual(cls, seed: int) -> Scenario:
         random = Random(f"scenario {seed}")  # noqa: S311
         kind = random.choices(list(Kind), (50, 15, 35))[0]
         is_tight = kind is Kind.SINGLE and random.random() < 0.2

@@ -127,10 +127,15 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
     def stop_daemon(_socket: Path) -> None:
         programs.stop(world, programs.find(world, scheduler.process.host, "daemon"))
 
+    def sign(record: Any, key: Any, real: Callable[..., bytes] = signatures.sign) -> bytes:
+        world.on_signature(record)
+        return real(record, key)
+
     scheduler, receive = world.scheduler, ctypes.cast(_receive, ctypes.c_void_p).value
     loader = SimpleNamespace(open=nothing, start=nothing, stop=nothing, close=nothing, warnings=list)
     return {
         "daemon.admin.decommission._stop_daemon": stop_daemon,
+        "daemon.admin.relocation.address_here": lambda _: scheduler.process.host.address,
         "daemon.client.job._THIS_PROCESS": "process=trainer",
         "daemon.config.sizing.is_on_volume": lambda _: False,
         "daemon.mirror.bucket.Bucket": lambda _: store,
@@ -148,6 +153,7 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "daemon.trainer.link.Link": lambda _: RANK.get(),
         "daemon.trainer.sharded.exchange._copied_on_host": lambda *_: False,  # as for any array, but without torch
         "protocol.wire.layout._in_memory": _OwnCache(world),
+        "protocol.wire.signatures.sign": sign,
         "storage.checkpoint.reader._layouts": _OwnCache(world),
         "storage.checkpoint.reader._parsed": _OwnCache(world),
         "storage.cgroup.free_memory_bytes": lambda: 32 << 30,

@@ -9,6 +9,7 @@ from random import Random
 from typing import Final, NamedTuple, TypeVar
 
 from . import experiments, faults, operations
+from .failover import story as failover
 from .fleet import Fleet
 from .scenario import Kind, Scenario
 from .trainer import Trainer
@@ -61,6 +62,9 @@ def plot(seed: int) -> list[Step]:
 
 def tell(fleet: Fleet) -> None:
     """Run to the end, unless a rule is broken."""
+    if fleet.world.scenario.loses_head:
+        failover.tell(fleet)
+        return
     world, trainer = fleet.world, Trainer(fleet)
     world.count(f"trainer: {world.scenario.kind}")
     budget = world.random.choice(_BUDGETS)

@@ -256,6 +256,8 @@ def _sockets(scheduler: Scheduler, network: Network) -> Replacements:
     def set_option(self: Any, level: int, option: int, value: Any) -> None:
         if (level, option) == (socket.SOL_SOCKET, socket.SO_SNDBUF):
             real.setsockopt(self, level, option, value)
+        elif (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+            network.set_timeout(self.fileno(), value / 1000)
 
     methods: dict[str, Callable[..., object]] = {
         "__init__": create,

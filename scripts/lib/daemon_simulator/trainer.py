@@ -37,9 +37,11 @@ class Trainer:
         self.saves_files: bool | None = None
         """Whether a single rank publishes a directory instead of tensors. None leaves that to chance."""
         self.side_files: Tree = {}
+        self.options: list[object] = []
+        """Further options of `train`."""
         self._kind = world.scenario.kind
         self._token = fleet.require(fleet.head, "invite", "--publish", STREAM) if self._kind is Kind.TOKEN else ""
-        self._jobs, self._job = itertools.count(1), ""
+        self._jobs, self.job = itertools.count(1), ""
         self._published: tuple[int, list[int]] = 0, []
         """The job's last version, and how often each of its nodes had booted by then."""
         self._has_saved_files = world.scenario.has_sparse_numbers or world.chance(0.5)
@@ -66,8 +68,8 @@ class Trainer:
 
     def start_job(self, nodes: list[Machine]) -> None:
         """Start `train` on these nodes."""
-        self._job, self._published, self.nodes = f"job-{next(self._jobs)}", (0, []), nodes
-        self._world.count("job starts" if self._job == "job-1" else "job is requeued", ", ".join(map(str, nodes)))
+        self.job, self._published, self.nodes = f"job-{next(self._jobs)}", (0, []), nodes
+        self._world.count("job starts" if self.job == "job-1" else "job is requeued", ", ".join(map(str, nodes)))
         if not self.run_train(nodes):
             self.end_job()
 
@@ -77,9 +79,12 @@ class Trainer:
             node.start()
             if not node.process("train"):
                 line = ["train", "--dir", node.disk.root, "--listen", f"{node.host.address}:0", "--linger", _LINGER_S]
-                environment = {"PATCHSWARM_JOIN_TOKEN": self._token, "PATCHSWARM_JOB": self._job}
-                programs.command(self._world, node.host, [*line, "--", "true"], environment)
-        self._world.until(lambda: all(each.process(programs.SCRIPT) or not each.process("train") for each in nodes), 20)
+                environment = {"PATCHSWARM_JOIN_TOKEN": self._token, "PATCHSWARM_JOB": self.job}
+                programs.command(self._world, node.host, [*line, *self.options, "--", "true"], environment)
+        wait_s = _PUBLISH_S if self._world.scenario.loses_head else 20
+        self._world.until(
+            lambda: all(each.process(programs.SCRIPT) or not each.process("train") for each in nodes), wait_s
+        )
         for node in nodes:
             if script := node.process(programs.SCRIPT):
                 node.home = Path(script.environment["PATCHSWARM_HOME"])
@@ -155,7 +160,7 @@ class Trainer:
         for number, node in enumerate(self.nodes):
             rank, own = Rank(group, number), dict(list(self.model.weights.items())[number :: group.size])
             processes.append(
-                self._world.spawn(node.host, "rank", partial(publish, node, rank, own), PATCHSWARM_JOB=self._job)
+                self._world.spawn(node.host, "rank", partial(publish, node, rank, own), PATCHSWARM_JOB=self.job)
             )
             processes[-1].at_exit.append(rank.close)
         return processes
@@ -168,7 +173,7 @@ class Trainer:
             (self._saved / name).write_bytes(data)
         version = 2000 * len(history.weights) if world.scenario.has_sparse_numbers else None
         publish = partial(Client(node.socket).publish, self._saved, stream=STREAM, label=label, version=version)
-        return world.spawn(node.host, "rank", publish, PATCHSWARM_JOB=self._job)
+        return world.spawn(node.host, "rank", publish, PATCHSWARM_JOB=self.job)
 
     def _spoil(self, rank: Process, how: str) -> None:
         if rank.code is None and how == "files":

@@ -42,6 +42,7 @@ class World:
         self.disks = Disks()
         self.processes: list[Process] = []
         """Those that are running."""
+        self.on_signature: Callable[[object], None] = lambda _record: None
         self._report = report
 
     def chance(self, probability: float) -> bool:
@@ -91,13 +92,13 @@ class World:
         self.scheduler.start(process, run)
         return process
 
-    def until(self, is_done: Callable[[], object], timeout_s: float) -> bool:
+    def until(self, is_done: Callable[[], object], timeout_s: float, longest_pause_s: float = 5.0) -> bool:
         """Ask at growing intervals, and return whether it was done in time."""
         until_s, pause_s = self.scheduler.now_s + timeout_s, 0.05
         while not is_done():
             if self.scheduler.now_s > until_s:
                 return False
-            self.scheduler.sleep(pause_s := min(pause_s * 2, 5.0))
+            self.scheduler.sleep(pause_s := min(pause_s * 2, longest_pause_s))
         return True
 
     def _spinning(self) -> None:

@@ -1,6 +1,17 @@
 """Scripted stories take whole daemons into states that seeds rarely reach. test_daemon_drills.py runs them."""
 
-from . import cluster, commits, damage, leaving, mirror, publishing, readers, trainers
+from . import cluster, commits, damage, failover, leaving, mirror, publishing, readers, trainers
 from .stage import DRILLS
 
-__all__ = ["DRILLS", "cluster", "commits", "damage", "leaving", "mirror", "publishing", "readers", "trainers"]
+__all__ = [
+    "DRILLS",
+    "cluster",
+    "commits",
+    "damage",
+    "failover",
+    "leaving",
+    "mirror",
+    "publishing",
+    "readers",
+    "trainers",
+]

@@ -1,6 +1,9 @@
-"""Each check of the audit must fire when the safeguard that it watches is taken out of the product."""
+"""Each check of the audit or of the signatures must fire when the safeguard that it watches is taken out of the product."""
 
+from patchswarm.daemon.fence.claims import Fence
 from patchswarm.daemon.mirror.contents import StreamContents
+from patchswarm.daemon.mirror.state import writer as state_writer
+from patchswarm.daemon.publish.restore_evidence import RestoreEvidence
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.upkeep import retention
 from patchswarm.storage import files
@@ -11,6 +14,10 @@ from patchswarm.storage.slots.disk.journal import Journal
 
 
 def nothing(*_, **__):
+    pass
+
+
+async def skipped(*_):
     pass
 
 
@@ -43,6 +50,18 @@ BUGS = {
     "the mirror does not give": (
         "only_the_mirror_is_left_after_retention-single",
         (StreamContents, "has", lambda *_: True),
+    ),
+    "version 2 was signed twice": (
+        "a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement-on_head",
+        (Fence, "claim", skipped),
+    ),
+    "version 1 was signed twice": (
+        "without_a_mirror_a_new_trainer_node_waits_until_a_host_finds_the_head",
+        (RestoreEvidence, "_unconfirmed", lambda _: ""),
+    ),
+    "token is not refused": (
+        "a_second_replacement_waits_for_the_store_and_inherits_everything",
+        (state_writer, "_read_after", skipped),
     ),
 }
 """By what the audit must say: the drill, and the attribute to replace."""

@@ -1,0 +1,1 @@
+"""Stories in which a training run must outlive its head."""

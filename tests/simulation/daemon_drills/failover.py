@@ -1,0 +1,78 @@
+"""A head is replaced at a chosen moment, under a trainer that waits as the hooks do."""
+
+from daemon_simulator.failover import inheritance
+from daemon_simulator.failover.heads import Heads, Loss, Moment
+from daemon_simulator.scenario import Kind
+
+from .stage import drill
+
+FENCED = {"loses_head": True, "has_mirror": True}
+
+
+def begin(s):
+    """Publish a version that the backup lacks, for a host that only dials out."""
+    s.fleet.back_up()
+    s.fleet.join(listens=False)
+    if s.world.scenario.kind is Kind.TOKEN:
+        s.trainer.start_job([s.trainer.new_node()])
+    heads = Heads(s.fleet, s.trainer)
+    assert heads.step() == 1
+    return heads
+
+
+def replace(s, heads):
+    heads.provide(s.fleet.backups[-1], moves=True).start()
+
+
+@drill("on_head", **FENCED)
+@drill("scheduled", kind=Kind.TOKEN, **FENCED)
+def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
+    heads, old = begin(s), s.head
+    heads.lose_during(heads.hooks.begin, Loss.CUT_OFF, Moment.SIGNATURE)
+    replace(s, heads)
+    assert heads.finish() == 3
+    heads.check_first_step(3)
+    assert "mirror.fence" in str(old.wait(heads.publish_on(old), 30).error)
+    daemon = old.process("daemon")
+    heads.retire(old)
+    assert (daemon.code, old.command("daemon").code) == (8, 8)
+    assert heads.step() == 4
+
+
+@drill(**FENCED)
+def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
+    heads, old = begin(s), s.head
+    checks = [change(s.fleet) for change in (inheritance.withdraw, inheritance.revoke, inheritance.pin)]
+    s.lose(*s.fleet.hosts)  # which would pass the revocation on
+    replace(s, heads)
+    heads.retire(old)
+    checks.append(inheritance.invite(s.fleet))
+    heads.lose(Loss.DESTROYED)
+    s.fleet.store.failing = 1
+    replace(s, heads)
+    heads.hooks.begin()
+    s.sleep(20)
+    assert list(heads.signatures.signers) == [1]
+    s.fleet.store.failing = 0
+    s.host()
+    assert heads.finish() == 2
+    for check in checks:
+        check()
+
+
+@drill(kind=Kind.TOKEN, loses_head=True)
+def without_a_mirror_a_new_trainer_node_waits_until_a_host_finds_the_head(s):
+    heads, (host,) = begin(s), s.fleet.hosts
+    heads.hooks.stop()
+    s.lose(s.head, *s.trainer.nodes)
+    replace(s, heads)
+    moved = s.trainer.options = ["--address", s.head.address]
+
+    def redirect():
+        s.sleep(30)
+        s.fleet.require(host, "join", s.fleet.token, "--site", "a", *moved)
+
+    s.world.spawn(host.host, "operator", redirect)
+    s.trainer.start_job([s.trainer.new_node()])
+    assert heads.step() == 2
+    assert [bool(each.source) for each in heads.signatures.patches[2]] == [True]
