@@ -53,12 +53,14 @@ class OutageChecks(Checks):
                 self._starting.join()
 
     def publishing(self, step: int) -> None:
-        """Schedule the head's start. The trainer has all of the step's rollouts by now."""
-        if outage := self._due.pop(step, None):
-            if not outage.down_s:
-                self._begin(outage)
+        """Schedule the rest of the step's outage. The trainer has all of its rollouts by now."""
+        if (outage := self._due.pop(step, None)) is None:
+            return
+        if outage.down_s:
             self._starting = threading.Timer(self._back_s - time.monotonic(), self._machines[-1].start)
             self._starting.start()
+        else:
+            self._cluster.relay.on_claim = lambda: self._interrupt(outage)
 
     def check_rollouts(self, step: int, rollouts: Iterable[tuple[int, int, str]]) -> None:
         """Each request must have one answer, from the last step's version. A new head may skip numbers."""
@@ -79,6 +81,8 @@ class OutageChecks(Checks):
             usual_bytes = max(each.patch_bytes for each in self.steps if each.step < min(OUTAGES))
             self.recoveries.append(Recovery(str(outage), step, served_s, patch_bytes / usual_bytes, load))
             print(f"{outage}: served {served_s:.1f} s after the head's start, at a load of {load:.1f}", flush=True)
+            if self._machines[-1].started_s < stepped_s and not outage.down_s:
+                self.failures.append(f"the publish of step {step} was not interrupted")
             if not changed:
                 self.failures.append(f"step {step} changed no weight, so its patch shows nothing")
         if step in RETURNS:
@@ -94,6 +98,10 @@ class OutageChecks(Checks):
             self.failures.append(f"the trainer published {published}, and the heads signed {signed}")
         if [each.step for each in self.steps] != list(range(1, STEPS + 1)) or self._due:
             self.failures.append("a step or an outage was left out")
+
+    def _interrupt(self, outage: Outage) -> None:
+        self._begin(outage)
+        self._machines[-1].start()
 
     def _begin(self, outage: Outage) -> None:
         if outage.kind == "restart":

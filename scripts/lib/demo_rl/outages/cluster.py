@@ -16,6 +16,7 @@ from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
 
 from ..cluster import STREAM, Cluster, Host, spawn
 from .machine import Machine
+from .relay import Relay, run_relay
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class ReplaceableCluster(Cluster):
     machines: list[Machine]
     backup: Path
     publish_token: str
+    relay: Relay
 
     def add_machine(self) -> None:
         """Add an empty machine, whose start replaces the head."""
@@ -39,7 +41,8 @@ def run_replaceable_cluster(root: Path, engine_arguments: Sequence[str]) -> Iter
     token, address, backup = secrets.token_hex(16), f"127.0.0.1:{free_port()}", root / "head.tar.gz"
     machines = [Machine(root, 1)]
     with run_seaweedfs(root / "weed") as store, LocalFleet(root), contextlib.ExitStack() as stack:
-        _use_store(store)
+        relay = stack.enter_context(run_relay(store))
+        _use_store(relay.url)
 
         @stack.callback
         def kill_heads() -> None:
@@ -59,7 +62,7 @@ def run_replaceable_cluster(root: Path, engine_arguments: Sequence[str]) -> Iter
         options = ["--join", publish_token, "--listen", address, "--peer-listen", node.address]
         router = stack.enter_context(spawn(node, "route", options, clean_environment()))
         stack.callback(router.terminate)
-        yield ReplaceableCluster(head, [host], f"http://{address}", token, machines, backup, publish_token)
+        yield ReplaceableCluster(head, [host], f"http://{address}", token, machines, backup, publish_token, relay)
 
 
 def _use_store(url: str) -> None:
@@ -68,6 +71,6 @@ def _use_store(url: str) -> None:
         del os.environ[name]
     os.environ.update(S3_ENVIRONMENT, AWS_ENDPOINT_URL=url)
     request = urllib.request.Request(  # noqa: S310
-        f"{url}/{S3_BUCKET}/first", bytes(4096), {"Content-Type": "application/octet-stream"}, method="PUT"
+        f"{url}/{S3_BUCKET}/first", bytes(1 << 20), {"Content-Type": "application/octet-stream"}, method="PUT"
     )
     urllib.request.urlopen(request, timeout=120).close()  # noqa: S310

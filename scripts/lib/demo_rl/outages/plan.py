@@ -14,14 +14,15 @@ class Outage:
     """One loss of the head.
 
     With `down_s`, it begins before a step's rollouts, and lasts at least that long and until the step's publish begins.
-    Without, it begins with the publish and a head starts at once, before any peer has noticed a silent loss.
+    Without, it begins inside the publish, when the mirror has stored the claim. A head then starts at once, before any
+    peer has noticed a silent loss.
     """
 
     kind: Literal["restart", "power cut", "replacement"]
     down_s: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.kind} after {self.down_s:g} s" if self.down_s else f"{self.kind} at once"
+        return f"{self.kind} after {self.down_s:g} s" if self.down_s else f"{self.kind} in a publish"
 
 
 OUTAGES: Final = {
