@@ -219,6 +219,8 @@ class Connection:
                 if limit.expired() and (url not in unreachable or left_s > CONNECT_S):
                     break
                 failure = str(error) or type(error).__name__
+                if not endpoint.answered:
+                    failure = f"no router has answered yet, so check the address ({failure})"
                 unreachable.add(url)
             else:
                 endpoint.answered = url
@@ -231,7 +233,7 @@ class Connection:
                     raise RolloutError(problem, remedy="start 'patchswarm route'")
             elif failure != endpoint.failure and (url == endpoint.url or url not in unreachable):
                 endpoint.failure = failure
-                logging.getLogger("patchswarm").warning("%s%s: retrying: %s", url, path, failure)
+                logging.getLogger("patchswarm").warning("%s%s: retrying: %s; %.0f s left", url, path, failure, left_s)
             following = endpoint.urls[(endpoint.urls.index(url) + 1) % len(endpoint.urls)]
             if url in unreachable and url == endpoint.answered:  # new requests need not find that out again
                 endpoint.answered = following

@@ -11,11 +11,13 @@ import itertools
 import sys
 from collections.abc import Iterable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from ..client.keepalive import CONNECT_S, SOCKET_OPTIONS
 from ..trainer.outage import PAUSE_S, Outage, outage_limit_s
 from .settings import global_rank
+
+_UNREACHED: Final = ("call_upstream_request_error", "call_upstream_connection_failed")
 
 
 def protect_engines(args: Any, engines: Iterable[Any]) -> None:
@@ -62,15 +64,15 @@ class _Requests:
                 session.get_adapter(url).init_poolmanager(1, 1, socket_options=SOCKET_OPTIONS)
                 response = session.request(method, url, timeout=(CONNECT_S, None), **options)
             if _is_unavailable(response):
-                raise errors.HTTPError(f"HTTP 503: {response.text[:500]}", response=response)
+                raise errors.HTTPError(f"HTTP {response.status_code}: {response.text[:500]}", response=response)
             return response
 
         return Outage(f"the router at {url}", self._limit_s).retry(attempt, lambda error: isinstance(error, transient))
 
 
-def protect_rollouts(args: Any) -> None:
-    """Protect the httpx client with which this process of slime generates and aborts."""
-    module: Any = sys.modules.get("slime.utils.http_utils")
+def protect_rollouts(args: Any, framework: str = "slime") -> None:
+    """Protect the httpx client with which this process of slime or miles generates and aborts."""
+    module: Any = sys.modules.get(f"{framework}.utils.http_utils")
     if (client := getattr(module, "_http_client", None)) is not None:
         _protected(client, module.httpx, [f"{args.sglang_router_ip}:{args.sglang_router_port}"])
 
@@ -82,7 +84,9 @@ def _protected(client: Any, httpx: Any, addresses: Iterable[str]) -> Any:
 
 
 def _is_unavailable(response: Any) -> bool:
-    """A router that has just started knows no host."""
+    """A router that has just started knows no host. The sglang-router of miles says when it cannot reach ours."""
+    if response.status_code in {500, 502}:
+        return response.headers.get("X-SMG-Error-Code") in _UNREACHED
     return bool(response.status_code == 503 and response.headers.get("X-Should-Retry") != "false")
 
 
@@ -117,7 +121,7 @@ class _Transport:
                 if not _is_unavailable(response):
                     outage.end()
                     return response
-                if not may_retry(f"HTTP 503: {response.text[:500]}"):
+                if not may_retry(f"HTTP {response.status_code}: {response.text[:500]}"):
                     return response
             await asyncio.sleep(PAUSE_S)
 

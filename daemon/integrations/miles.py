@@ -4,19 +4,33 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import importlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from ..trainer.slime.format import number_of
 from . import slime
+from .framework_http import protect_rollouts
 from .settings import global_rank
 from .slime import wait_for_weights
 
-__all__ = ["publish_from_shards", "publish_weights", "wait_for_weights"]
+__all__ = ["data_source", "publish_from_shards", "publish_weights", "wait_for_weights"]
 
 _TIMEOUT_S: Final = 30.0
+
+
+def data_source(args: Any, kind: Callable[[Any], Any] | None = None) -> Any:
+    """Let rollouts wait out an outage of the router. Name it in `--data-source-path`.
+
+    It returns `kind(args)`, or else miles's default source. miles calls this hook in its rollout process before the
+    first request, whichever function generates.
+    """
+    if args.sglang_router_ip and args.sglang_router_port:
+        importlib.import_module("miles.utils.http_utils").init_http_client(args)  # some releases do it only later
+        protect_rollouts(args, "miles")
+    return (kind or importlib.import_module("miles.rollout.data_source").RolloutDataSourceWithBuffer)(args)
 
 
 def publish_from_shards(args: Any) -> None:

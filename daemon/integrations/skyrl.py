@@ -28,7 +28,7 @@ from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
 from .settings import publisher_for, settings_of
-from .verl_backend.actor import metrics_of
+from .verl_backend.actor import metrics_of, repeated_in
 
 T = TypeVar("T")
 
@@ -121,6 +121,7 @@ def _build_models(
         calls = trainer.policy_model.async_run_ray_method("pass_through", "publish_to_fleet", *arguments)
         (version, metrics), *_ = await asyncio.gather(*calls)
         trainer.all_metrics.update(metrics)
+        client.repeated.update(repeated_in(metrics))
         return int(version)
 
     trainer.dispatch.init_weight_sync_state = lambda _client: None
@@ -174,6 +175,8 @@ class FleetClient:
     def __init__(self, completer: Completer, model_name: str, tokenizer: Any, generator: Any, limit: int) -> None:
         self.model_name = model_name
         self.tokenizer = tokenizer
+        self.repeated: set[int] = set()
+        """Versions whose weights the job published again after an outage."""
         self._completer = completer
         self._generator = generator
         self._slots = asyncio.Semaphore(limit) if limit > 0 else contextlib.nullcontext()
@@ -247,7 +250,7 @@ class FleetClient:
         if answer.end > self.weight_version:  # a host can serve a version before its publish has returned
             async with self._publishing:
                 pass
-        if foreign := {answer.start, answer.end}.difference(self._versions):
+        if foreign := {answer.start, answer.end}.difference(self._versions, self.repeated):
             raise RolloutError(
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",

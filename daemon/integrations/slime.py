@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from ..client.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
 from ..client.schemas import StreamState
-from ..trainer.collective import on_rank_zero
 from ..trainer.file_filter import files_below, is_delta
 from ..trainer.publisher import Publisher, patience_of
 from ..trainer.retry import Attempts
@@ -62,17 +61,15 @@ def publish_from_shards(args: Any) -> None:
     if global_rank() == 0:
         _warn_of_host_settings(args)
 
-    def latest_number() -> int | None:
-        with contextlib.suppress(LocalError):  # the publish reports it, on every rank
-            return _latest_number(settings)
-        return None
-
     def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
-        is_first = publisher.last is None
-        previous = on_rank_zero(latest_number) if is_first else None
+        is_first, previous = publisher.last is None and global_rank() == 0, None
         version = publisher.publish_model(shards, label=folder_name(number))
-        if is_first and global_rank() == 0 and version > 1 and (previous is None or number <= previous):
-            _announce_restart(settings, version)
+        if is_first and version > 1:  # not before the publish, where the other ranks would time out in an outage
+            with contextlib.suppress(LocalError):
+                known = patience_of(publisher).call(partial(publisher.client.versions, publisher.stream))
+                previous = next((number_of(each.label) for each in known if each.version < version), None)
+            if previous is None or number <= previous:
+                _announce_restart(settings, version)
 
     install(framework, args, publish)
 

@@ -147,11 +147,15 @@ class FleetRollout:
         if not self._has_checked and global_rank() == 0:
             self._has_checked = True
             run_blocking(Expected(fp32_head=getattr(trainer.args, "cast_lm_head_to_fp32", False)).check(self._endpoint))
-        collective.wait_for_ranks()
+        self._wait_for_ranks(trainer)
         labels = columns([episode.turns for episode in episodes])
         if has_tools:
             trainer._tool_call_loop = partial(self._tool_call_loop, trainer, batch, labels)  # noqa: SLF001
         return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs, **labels}
+
+    def _wait_for_ranks(self, trainer: Any) -> None:
+        """Give the other ranks the time that the training group would, and that of an outage."""
+        collective.wait_for_ranks(getattr(trainer.args, "ddp_timeout", self._timeout_s) + self._endpoint.outage.limit_s)
 
     def _wait_for_hosts(self) -> tuple[int, int]:
         """Return the accepted range of versions once enough hosts serve one of them."""
@@ -182,7 +186,7 @@ class FleetRollout:
 
         with replaced(trainer, "_generate_single_turn", next_turn):
             result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
-        collective.wait_for_ranks()
+        self._wait_for_ranks(trainer)
         for name, values in columns([episode.turns for episode in batch.episodes]).items():
             labels[name][:] = values  # TRL hands these lists to the reward functions later
         return result

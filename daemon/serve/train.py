@@ -24,8 +24,7 @@ from ..client.aio_client import AsyncClient
 from ..client.daemon_address import SOCKET_NAME
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
-from ..trainer.outage import RETRY_S, outage_limit_s
-from ..trainer.retry import TRANSIENT
+from ..trainer.outage import RETRY_S, TRANSIENT, outage_limit_s
 from ..trainer.transport.channel import Channel, NoChannelError
 from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
 from .daemon import DaemonSupervisor

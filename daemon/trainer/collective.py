@@ -27,6 +27,8 @@ _STEP_S: Final = 7 * 86400.0
 
 _LINKS: Final[weakref.WeakKeyDictionary[Any, Link]] = weakref.WeakKeyDictionary()
 """The link of the job's process group, which torch also keeps for the whole process."""
+_CLAIMS: Final[weakref.WeakKeyDictionary[Any, float]] = weakref.WeakKeyDictionary()
+"""Each publisher's last claim. It stands while the daemon is down, because only that rank knows what it published."""
 
 
 def distributed() -> Any:
@@ -45,10 +47,10 @@ def from_all_ranks(value: T) -> list[T]:
     return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
 
 
-def wait_for_ranks() -> None:
+def wait_for_ranks(timeout_s: float) -> None:
     """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
-    if world_size() > 1:
-        _from_all_ranks(_link(), None, timeout_s=_STEP_S)
+    if world_size() > 1 and (link := _link()).waits_together:
+        _from_all_ranks(link, None, timeout_s=min(timeout_s, _STEP_S))
 
 
 def _from_all_ranks(
@@ -112,11 +114,12 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
 
 def _claim(publisher: Any) -> float:
     """Rate this rank as the one to publish. If no running daemon can, the head is among those that are down."""
-    try:
-        with Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2, job=NO_JOB) as channel:
-            return 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases send a bool
-    except LocalError:
-        return 0.25 if Patience(publisher.client, outage_limit_s()).expects_daemon() else 0.0
+    client = publisher.client
+    with contextlib.suppress(LocalError), Channel(client.socket, publisher.stream, _JOIN_S / 2, job=NO_JOB) as channel:
+        _CLAIMS[publisher] = 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases: a bool
+    if publisher in _CLAIMS:
+        return _CLAIMS[publisher]
+    return 0.25 if Patience(client, outage_limit_s()).expects_daemon() else 0.0
 
 
 def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:

@@ -23,6 +23,8 @@ _OBJECTS: Final = 0
 _TENSORS: Final = 1
 """Tags, which keep what is left of a failed exchange apart from the report of the failure."""
 
+_WAITS: Final = "+"
+"""Begins a rank's answer to the roll call. Earlier releases write ":", and do not read that character."""
 _INTERFACE: Final = "set GLOO_SOCKET_IFNAME on each node to a network interface that the other trainer nodes can reach"
 
 
@@ -30,7 +32,12 @@ class Link:
     """Point-to-point connections between all ranks. Creating it is a collective call that raises ShardedPublishError.
 
     A deadline is a value of `time.monotonic`. After a missed one, gloo closes all of that rank's connections.
+
+    Attributes:
+        waits_together: False if a rank runs 0.4.0 or earlier, which has none of the exchanges that wait out an outage.
     """
+
+    waits_together: bool
 
     def __init__(self, timeout_s: float) -> None:
         self._torch = sys.modules["torch"]
@@ -101,7 +108,7 @@ class Link:
         job, counter = dist.distributed_c10d._get_default_store(), f"patchswarm/links/{self.rank}"  # noqa: SLF001
         prefix = f"patchswarm/{job.add(counter, 1)}"
         keys = [f"{prefix}/rank/{rank}" for rank in range(self.size)]
-        job.set(keys[self.rank], f":{problem}")
+        job.set(keys[self.rank], f"{_WAITS}{problem}")
         try:
             job.wait(keys, timeout)
         except RuntimeError as error:
@@ -113,7 +120,9 @@ class Link:
                     f"{named_ranks(missing)} did not",
                     remedy="call it on every rank, next time with a new label, or raise timeout_s",
                 ) from error
-        for answer in job.multi_get(keys):
+        answers = job.multi_get(keys)
+        self.waits_together = all(answer[:1].decode() == _WAITS for answer in answers)
+        for answer in answers:
             if answer[1:]:
                 raise ShardedPublishError(answer[1:].decode(), remedy=_INTERFACE)
         return dist.PrefixStore(prefix, self._store)

@@ -113,6 +113,7 @@ class Patience:
     Attributes:
         awaits_copy: Whether a publish on the head lasts until another machine has the version.
         failures: How many calls have failed in an outage.
+        overdue: The last version for whose copy a publish has waited in vain. Hosts that lack it are not awaited again.
     """
 
     def __init__(self, client: Client, retry_s: float | None = None) -> None:
@@ -121,6 +122,7 @@ class Patience:
         self.limit_s = seconds_in(RETRY_S, 0.0) if retry_s is None else retry_s
         self.awaits_copy = False
         self.failures = 0
+        self.overdue = 0
 
     def use_hook_default(self) -> None:
         """Wait for `outage_limit_s` unless `retry_s` was given, and note whether a daemon answers now."""

@@ -13,6 +13,7 @@ import pkgutil
 from typing import Any, Final
 
 from . import errors
+from .transport.messages import Welcome
 
 _SENT_AS: Final = {
     f"{__package__}.{current}": f"{__package__}.{released}"
@@ -46,6 +47,8 @@ class _Pickler(pickle.Pickler):
         if isinstance(value, type) and value.__module__ in _SENT_AS:
             name = _CLASS_SENT_AS.get(value.__qualname__, value.__qualname__)
             return pkgutil.resolve_name, (f"{_SENT_AS[value.__module__]}:{name}",)
+        if isinstance(value, Welcome):  # an earlier rank refuses fields that it lacks, and none needs `can_keep`
+            return Welcome, (value.node, value.is_head, value.layout, value.parts, *[True] * value.by_token)
         if value is errors.OutOfStepError:  # a rank of 0.2.0 lacks it, and gets its base class
             return getattr, (errors, value.__name__, errors.ShardedPublishError)
         if value is errors:

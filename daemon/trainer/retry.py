@@ -28,7 +28,10 @@ COPY_S: Final = 600.0
 """The longest wait for a version to reach a second machine, without outages."""
 _LOST_S: Final = 10.0
 """After an outage, the nodes that have a version get this long to connect and say so."""
+_QUIET_S: Final = 30.0
+"""A longer wait for a copy is logged."""
 _POLL_S: Final = 0.5
+_REPEATED: Final = "after an outage of the head, this repeats the weights of version "
 
 T = TypeVar("T")
 
@@ -47,10 +50,20 @@ def publish_once(
     return Attempts(Patience(client, retry_s), stream, None).publish(label, publish)
 
 
+def first_number(result: PublishResult) -> int:
+    """Return the first number that a publish gave its weights. A host may yet serve a version that seemed lost.
+
+    It is in the warnings, because ranks of different releases exchange results, which therefore cannot gain a field.
+    """
+    earlier = (int(each.removeprefix(_REPEATED)) for each in result.warnings if each.startswith(_REPEATED))
+    return min(earlier, default=result.version)
+
+
 class Attempts:
     """The attempts at one publish. `last` is the trainer's previous version, which a restored head may not know."""
 
     def __init__(self, patience: Patience, stream: str, last: PublishResult | None) -> None:
+        self.warnings: list[str] = []
         self._patience = patience
         self._client = patience.client
         self._stream = stream
@@ -84,7 +97,7 @@ class Attempts:
         while True:
             result = self._patience.call(attempt)
             if base or not self.is_lost(result):
-                return result
+                return msgspec.structs.replace(result, warnings=[*result.warnings, *self.warnings])
 
     def numbered(self, send: Callable[[int | None], T]) -> T:
         """Call `send(version)` once, with a number that this trainer has not used. Raises PublishBusyError if taken."""
@@ -107,20 +120,27 @@ class Attempts:
 
         Only now does the trainer still have these weights. Later it would wait for rollouts that no host can make.
         """
-        patience, missing = self._patience, 0
+        patience, name = self._patience, f"version {result.version} of {self._stream}"
         if patience.limit_s <= 0:
             return False
-        for _ in range(int(COPY_S / _POLL_S)):
+        waited_s = missing_s = 0.0
+        while waited_s < COPY_S:
             failures, began_s = patience.failures, time.monotonic()
             if (fate := patience.call(lambda: self._fate(result))) == "settled":
                 return False
-            missing = missing + 1 if fate == "missing" and failures == patience.failures else 0
-            if missing * _POLL_S >= _LOST_S:
-                _log.warning("version %d of %s was lost with the head: publishing again", result.version, self._stream)
+            if fate == "missing" and failures == patience.failures and missing_s >= _LOST_S:
+                _log.warning("%s was lost with the head: publishing again", name)
+                self.warnings.append(f"{_REPEATED}{result.version}")
                 self._used, self._doubt, self._failures = (result.epoch, result.version), None, patience.failures
                 return True
             time.sleep(max(0.0, began_s + _POLL_S - time.monotonic()))
-        _log.warning("version %d of %s has reached no host within %g s", result.version, self._stream, COPY_S)
+            took_s = time.monotonic() - began_s if failures == patience.failures else _POLL_S
+            missing_s = missing_s + took_s if fate == "missing" and failures == patience.failures else 0.0
+            if waited_s < _QUIET_S <= waited_s + took_s:
+                _log.warning("waiting up to %g s for %s to reach a host, so that it can outlive the head", COPY_S, name)
+            waited_s += took_s
+        _log.warning("%s has reached no host within %g s: going on without a copy", name, COPY_S)
+        patience.overdue = result.version
         return False
 
     def _fate(self, result: PublishResult) -> Literal["settled", "spreading", "missing"]:
@@ -153,7 +173,8 @@ class Attempts:
             if not any((each.serving or 0) >= version for each in hosts):  # a delta can precede the commit
                 if is_missing:
                     return "missing"
-                if not all(each.problem for each in hosts):
+                healthy = (max(each.committed or 0, each.serving or 0) for each in hosts if not each.problem)
+                if max(healthy, default=-1) >= self._patience.overdue:
                     return "settled" if self._reaches_a_host(version) else "spreading"
         return "settled"
 

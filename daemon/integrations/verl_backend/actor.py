@@ -15,17 +15,18 @@ from ...errors import BadInputError
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher
+from ...trainer.retry import first_number
 from ..settings import global_rank, publisher_for
 from .options import Options
 
 
 def publish(
-    process: Any, options: Options, step: int, background: Callable[[Future[int]], None] | None
+    process: Any, options: Options, step: int, background: Callable[[Future[int], dict[str, float]], None] | None
 ) -> dict[str, float]:
     """Publish on every rank, and return the metrics of the latest finished publish.
 
     `process` is verl's Ray actor, which holds a worker for each role. With `background`, this returns after the copy,
-    and rank 0 passes it the finished future.
+    and rank 0 passes it the finished future and the metrics.
     """
     workers = getattr(process, "worker_dict", {"": process}).values()
     worker = next(each for each in workers if getattr(each, "actor", None) is not None)
@@ -42,12 +43,16 @@ def publish(
     names = "dtype", "keep", "quantize_like", "fp8_block", "fp8_power_of_two", "layout_change"
     arguments: dict[str, Any] = {name: getattr(options, name) for name in names}
     arguments |= {"label": f"step {step}", "timeout_s": options.timeout_s}
+
+    def metrics() -> dict[str, float]:
+        return metrics_of(publisher.last) if publisher.last else {}
+
     with _model_of(engine) as model:
         if background is None:
             publisher.publish_model(model, **arguments)
         elif (future := publisher.publish_model_async(model, **arguments)) and global_rank() == 0:
-            future.add_done_callback(background)
-    return metrics_of(publisher.last) if publisher.last else {}
+            future.add_done_callback(lambda finished: background(finished, metrics()))
+    return metrics()
 
 
 def metrics_of(result: PublishResult) -> dict[str, float]:
@@ -56,7 +61,14 @@ def metrics_of(result: PublishResult) -> dict[str, float]:
         "patchswarm/version": float(result.version),
         "patchswarm/patch_bytes": float(result.patch_bytes),
         "patchswarm/changed_fraction": result.changed_fraction,
+        "patchswarm/first_version": float(first_number(result)),
     }
+
+
+def repeated_in(metrics: dict[str, float]) -> range:
+    """Return the earlier version numbers of the weights that these metrics describe; see `first_number`."""
+    version = metrics["patchswarm/version"]
+    return range(int(metrics.get("patchswarm/first_version", version)), int(version))
 
 
 @contextlib.contextmanager

@@ -126,7 +126,7 @@ class FleetReplica(RolloutReplica):
         calls = [worker.__ray_call__.remote(actor.publish, self.options, step, background) for worker in workers]
         metrics: dict[str, float] = (await asyncio.gather(*calls))[0]
         if blocks:
-            await self.ledger.record.remote(step, int(metrics["patchswarm/version"]))
+            await self.ledger.record.remote(step, int(metrics["patchswarm/version"]), actor.repeated_in(metrics))
         await self.ledger.make_due.remote(step)
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
             await self._check_fleet()
@@ -165,10 +165,10 @@ def _last_step(rollout: Any) -> int | None:
     return int(updates // per_step) if updates else None
 
 
-def _finish(ledger: Any, trainer: Any, step: int, publish: Future[int]) -> None:
+def _finish(ledger: Any, trainer: Any, step: int, publish: Future[int], metrics: dict[str, float]) -> None:
     """Record a background publish. After a failure, the trainer would wait forever for rollouts of that step."""
     if publish.exception() is None:
-        ledger.record.remote(step, publish.result())
+        ledger.record.remote(step, publish.result(), actor.repeated_in(metrics))
     else:
         logging.getLogger("patchswarm").error("ending the job: step %d was not published", step)
         ray.kill(trainer)

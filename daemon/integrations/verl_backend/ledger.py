@@ -7,6 +7,7 @@ job, so no version of an earlier job can answer a request.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 
 class Ledger:
@@ -30,10 +31,11 @@ class Ledger:
         self._versions[step] = None
         return len(self._versions) - 1
 
-    async def record(self, step: int, version: int) -> None:
-        """Note the version that holds a step's weights."""
+    async def record(self, step: int, version: int, repeated: Iterable[int] = ()) -> None:
+        """Note the version that holds a step's weights, and earlier ones with the same weights."""
         async with self._changed:
-            self._versions[step], self._steps[version] = version, step
+            self._versions[step] = version
+            self._steps |= dict.fromkeys((*repeated, version), step)
             self._changed.notify_all()
 
     async def make_due(self, step: int) -> None:

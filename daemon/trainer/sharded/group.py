@@ -49,6 +49,11 @@ class RankGroup:
         """Whether the group has neither failed nor outlived the job's process group."""
         return self._link.usable
 
+    @property
+    def waits_together(self) -> bool:
+        """As for `Link`."""
+        return self._link.waits_together
+
     def close(self) -> None:
         """Leave the group. The other ranks' current phase then fails."""
         self._link.close()

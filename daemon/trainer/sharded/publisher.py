@@ -48,6 +48,8 @@ from .sender import ALIGNMENT, Sender, SendPlan
 T = TypeVar("T")
 
 _OUTCOME_S: Final = 5.0
+_RELEASED_RETRIES: Final = 2
+"""How often a rank of 0.4.0 or earlier tries again, without asking, if it was given a `retry_s`."""
 _LONGEST_WAIT_S: Final = 7 * 86400.0
 """gloo takes no infinite timeout."""
 _AWAY: Final = b"away"
@@ -153,7 +155,7 @@ class ShardedPublisher:
                     try:
                         result = half()
                     except DaemonUnavailableError as error:
-                        if self.retry_s <= 0 or not publish.agree_to_retry(outage, error):
+                        if not publish.agree_to_retry(outage, error):
                             self.had_daemon = False
                             raise
                     else:
@@ -202,6 +204,7 @@ class _Publish:
         self._warnings: list[str] = []
         self._attempts = Attempts(publisher.patience, publisher.stream, job.last)
         self._lacks_daemon = False
+        self._retries = 0
 
     def agree_to_retry(self, outage: Outage, error: DaemonUnavailableError) -> bool:
         """Return whether to try again. One rank's clock decides, so that all give up together.
@@ -209,6 +212,13 @@ class _Publish:
         The ranks wait between attempts, where neither their own timeout nor a watchdog of torch runs.
         """
         patience = self._publisher.patience
+        if not self._group.waits_together:
+            self._retries += 1
+            goes_on = patience.is_given and patience.limit_s > 0 and self._retries <= _RELEASED_RETRIES
+            if goes_on and self._publisher.had_daemon:
+                with contextlib.suppress(LocalError):  # the next attempt reports it
+                    patience.call(lambda: self._publisher.connect(self._job.timeout_s).close())
+            return goes_on
 
         def decide(ranks: list[tuple[bool, bool]]) -> bool:
             expected, lacking = map(any, zip(*ranks, strict=True))
@@ -218,12 +228,12 @@ class _Publish:
 
     def begin(self) -> None:
         """Agree on a plan. For a background publish, also copy the weights that `finish` will send."""
-        self._group.root, self._group.timeout_s = 0, self._job.timeout_s
-        retry_s = self._publisher.retry_s  # the leader may wait for the commit's outcome, and again for a copy
-        self._group.root_wait_s = min(2 * (retry_s + COPY_S), _LONGEST_WAIT_S) if retry_s > 0 else 0.0
+        self._group.root, self._group.timeout_s, self._group.root_wait_s = 0, self._job.timeout_s, 0.0
         with contextlib.ExitStack() as stack:
             stack.callback(self._disconnect)
             self._meet_in_one_call()
+            if retry_s := self._publisher.retry_s:  # the leader may wait for the commit's outcome, and again for a copy
+                self._group.root_wait_s = min(2 * (retry_s + COPY_S), _LONGEST_WAIT_S)
             heads = ((daemon.by_token, rank) for rank, daemon in self._daemons.items() if daemon.is_head)
             self._group.root = min(heads, default=(False, 0))[1]
             self._latest = self._share_latest()
@@ -539,7 +549,7 @@ class _Publish:
             raise ShardedPublishError(f"version {result.version} may have been lost with the head: {error}") from error
         if is_lost:
             raise UnavailableError(f"version {result.version} was lost with the head", remedy="publish again")
-        return msgspec.structs.replace(result, warnings=[*self._warnings, *warnings])
+        return msgspec.structs.replace(result, warnings=[*self._warnings, *warnings, *self._attempts.warnings])
 
     def _outcome(self, granted: messages.Granted) -> PublishResult:
         def ask() -> PublishResult:

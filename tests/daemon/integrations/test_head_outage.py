@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import time
 from types import SimpleNamespace
@@ -22,10 +23,11 @@ from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import miles, openrlhf, slime
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.integrations.verl_backend.actor import metrics_of, repeated_in
 from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
-from patchswarm.daemon.trainer import outage, retry
+from patchswarm.daemon.trainer import collective, outage, retry
 from patchswarm.protocol.wire.manifest import Route
 
 
@@ -157,6 +159,25 @@ async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(cluster)
     assert ((await long).version, (await long).reached) == (1, 1)
 
 
+async def test_only_a_host_that_keeps_up_holds_a_publish(cluster, monkeypatch, caplog):
+    monkeypatch.setattr(retry, "COPY_S", 0.1)
+    monkeypatch.setattr(retry, "_QUIET_S", 0.1)
+    publisher, peers = await begin(hooked, cluster.head), cluster.head.driver.peers
+    await cluster.step(publisher)
+    await cluster.add("host")
+    await begin(publisher.wait_fleet, until="committed")
+    run = peers.run_effect
+    peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or run(effect)
+    assert [await cluster.step(publisher) for _ in range(2)] == [2, 3]
+    assert re.findall(r"waiting up to 0.1 s for version (\d) of s to reach a host", caplog.text) == ["2"]
+
+
+async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(cluster):
+    claim = await begin(collective._claim, publisher := Publisher("s"))
+    await cluster.head.stop()
+    assert claim == collective._claim(publisher) == 1
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("by_token", [False, True], ids=["on-the-head", "by-token"])
 @pytest.mark.parametrize("withheld", ["Serve", "Serve Send"], ids=["announced", "unannounced"])
@@ -183,5 +204,6 @@ async def test_a_version_that_dies_with_the_head_is_published_again(cluster, mon
     assert (await publishing, acknowledged) == (4, [3, 4])
     await cluster.check(host, 4)
     assert publisher.last.ratio > 20
+    assert list(repeated_in(metrics_of(publisher.last))) == [3]
     await cluster.check(host, await cluster.step(publisher))
     assert [each.version for each in host.driver.swarm.gossip.routes("s") if each.kind is Route.FULL] == [1]

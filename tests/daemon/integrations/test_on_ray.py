@@ -193,7 +193,7 @@ def test_a_failed_background_publish_ends_the_job(cluster):
     trainer, publish = Trainer.remote(), Future()
     running = trainer.fit.remote()
     publish.set_exception(OSError("the disk is full"))
-    backend._finish(None, trainer, 3, publish)
+    backend._finish(None, trainer, 3, publish, {})
     with pytest.raises(ray.exceptions.RayActorError):
         ray.get(running, timeout=600)
 

@@ -21,6 +21,7 @@ from patchswarm.daemon.client import keepalive
 from patchswarm.daemon.integrations import endpoint, framework_http
 from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
 from patchswarm.daemon.trainer import outage
+from patchswarm.integrations.miles import data_source
 
 requests, httpx = pytest.importorskip("requests"), pytest.importorskip("httpx2")
 
@@ -52,7 +53,8 @@ class Router(contextlib.AsyncExitStack):
         self.seen.append(number := (await request.json())["n"])
         await self.open.wait()
         body = {"n": number, "weight_version_start": 1, "weight_version_end": 1}
-        return web.json_response(body, status=self.refusals.pop() if self.refusals else 200)
+        status = self.refusals.pop() if self.refusals else 200
+        return status if isinstance(status, web.Response) else web.json_response(body, status=status)
 
 
 async def generate(routers, number):
@@ -107,6 +109,22 @@ async def test_every_client_waits_out_a_restart_and_says_so(monkeypatch, caplog)
             assert await answers == [0, 1, 2, 3]
 
 
+async def test_the_rollouts_of_miles_wait_while_its_own_router_cannot_reach_ours(monkeypatch):
+    async with Router() as router, httpx.AsyncClient(timeout=None, trust_env=False) as client:
+        module = SimpleNamespace(httpx=httpx, init_http_client=lambda _: setattr(module, "_http_client", client))
+        monkeypatch.setitem(sys.modules, "miles.utils.http_utils", module)
+        monkeypatch.setitem(sys.modules, "miles.rollout.data_source", SimpleNamespace(RolloutDataSourceWithBuffer=vars))
+        args = SimpleNamespace(sglang_router_ip="127.0.0.1", sglang_router_port=router.port)
+        assert data_source(args) == vars(args)
+        router.refusals = [
+            503,
+            web.Response(status=500, headers={"X-SMG-Error-Code": "call_upstream_request_error"}),
+            500,
+        ]
+        assert [(await client.post(router.url, json={"n": n})).status_code for n in (0, 1)] == [500, 200]
+        assert router.seen == [0, 1, 1, 1]
+
+
 async def test_every_client_gives_up_at_the_limit(monkeypatch):
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.1")
     async with Router() as router, clients(router, monkeypatch) as calls:
@@ -117,13 +135,14 @@ async def test_every_client_gives_up_at_the_limit(monkeypatch):
     assert list(map(type, errors)) == [RolloutError, httpx.ConnectError, httpx.ConnectError, requests.ConnectionError]
 
 
-async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answered():
+async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answered(caplog):
     async with Router() as router:
         await generate(known := Endpoint.of(router.url, "", None, 60), 0)
     known.timeout_s = 1.0
     answer = asyncio.ensure_future(generate(known, 1))
     with pytest.raises(RolloutError, match=r"no rollout within 1\.2 s"):
         await generate(Endpoint.of(router.url, "", None, 1.2), 2)
+    assert "no router has answered yet, so check the address" in caplog.text
     async with router:
         assert await answer == 1
 

@@ -128,6 +128,8 @@ async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_a
     fleet.version = 9
     with pytest.raises(RolloutError, match="version 9, which this job did not publish"):
         await client.generate({"prompt_token_ids": [[1]]})
+    client.repeated.add(9)
+    assert (await client.generate({"prompt_token_ids": [[1]]}))["response_ids"] == [[97]]
 
 
 async def test_num_engines_limits_the_running_requests(fleet):

@@ -109,7 +109,7 @@ def test_a_host_gets_the_tensors_that_verl_would_gather(make_worker, fleet, stre
         for parameter in (module[0] if STRATEGY == "megatron" else module).parameters():
             parameter.add_(0.01 * parameter.requires_grad)
     finished = Future()
-    actor.publish(worker, options, 1, lambda publish: finished.set_result(publish.result()))
+    actor.publish(worker, options, 1, lambda publish, _: finished.set_result(publish.result()))
     assert host.wait(stream, finished.result(600), 600).label == "step 1"
     truth, before = gathered(worker), read_tensors(base)
     with host.lease(stream) as lease:

@@ -277,6 +277,14 @@ async def test_requests_require_the_latest_step_and_report_an_update_during_gene
     assert job.floors() == [10, 10]
 
 
+async def test_a_version_that_only_seemed_lost_belongs_to_the_step_that_repeated_it(job):
+    generate = await job.start()
+    await job.ledger.begin(41)
+    await job.ledger.record(41, 9, range(8, 9))
+    job.served = 7, 8
+    assert steps(await generate()) == (40, 41)
+
+
 async def test_requests_wait_for_the_version_of_a_background_publish(job):
     generate = await job.start()
     await job.ledger.begin(41)

@@ -30,6 +30,7 @@ from patchswarm.daemon.service.tensors.remote_head import RemoteHead
 from patchswarm.daemon.sharded import recovery, step_copies
 from patchswarm.daemon.sharded.part import Part
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
+from patchswarm.daemon.trainer.retry import first_number
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError, NotRetainedError
 from patchswarm.storage.shares.parent_draft import ParentDraft, Window
@@ -325,6 +326,7 @@ async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_i
             )
             run.nodes["H"] = await run.enter_async_context(Single(head.home, schema.Config.load(head.home)).running())
             assert [(each.version, each.patch_bytes < SIZE / 50) for each in await results] == [(3, True)] * 2
+            assert [first_number(each) for each in await results] == [2, 2]
             served = tensors_of((await run.host.committed("s", 3, 90)).path)
             assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
             assert run.snapshots() == [1]

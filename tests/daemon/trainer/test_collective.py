@@ -61,6 +61,38 @@ dist.barrier()
 os._exit(0)
 """
 
+OUTAGES = """
+import os, sys, pytest, torch, torch.distributed as dist
+from types import SimpleNamespace
+from unittest import mock
+from patchswarm import Publisher, ShardedPublishError
+from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.integrations import endpoint, trl
+from patchswarm.daemon.trainer.sharded.publisher import _Publish
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
+publisher, part = Publisher("qwen", retry_s=0 if rank else 60), {f"half{rank}": torch.ones(4, 4)}
+with mock.patch.object(_Publish, "_connect", side_effect=[UnavailableError("down")] * 3 + ["no tensor socket"]):
+    assert publisher.publish_model(part) == 1
+
+choice = SimpleNamespace(token_ids=[rank], logprobs=SimpleNamespace(token_logprobs=[-1.0]))
+endpoint.Connection.generate = mock.AsyncMock(return_value=endpoint.Answer(mock.Mock(choices=[choice]), 1, 1, "east"))
+args = mock.Mock(use_vllm=False, max_completion_length=4, generation_kwargs={}, ddp_timeout=60)
+args.cast_lm_head_to_fp32 = False
+trainer = SimpleNamespace(args=args, processing_class=lambda text: {"input_ids": [7]})
+rollout = trl.FleetRollout("127.0.0.1:1", trl.PatchswarmCallback(publisher), hosts=None)
+assert [rollout(["a"], trainer)["completion_ids"] for _ in range(2)] == [[[rank]]] * 2
+
+assert (patient := Publisher("qwen", retry_s=1800)).publish_model(part) == 2
+if rank:  # a leader that does not come is no outage
+    with mock.patch("patchswarm.daemon.trainer.sharded.group._GRACE_S", 0):
+        with pytest.raises(ShardedPublishError, match="rank 0 died or did not answer within 0.1 s"):
+            patient.publish_model(part, timeout_s=0.1)
+dist.barrier()
+os._exit(0)
+"""
+
 NCCL_ONLY = """
 import os, sys, pytest, torch, torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
@@ -219,6 +251,10 @@ def run_ranks(script, head, staging, base):
 
 def test_ranks_that_name_different_streams_all_get_an_error(head, staging, tmp_path):
     run_ranks(DISAGREE, head, staging, tmp_path / "ranks")
+
+
+def test_ranks_wait_as_their_leader_decides_and_stay_in_step_through_rollouts(head, staging, tmp_path):
+    run_ranks(OUTAGES, head, staging, tmp_path / "ranks")
 
 
 def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(head, staging, tmp_path):

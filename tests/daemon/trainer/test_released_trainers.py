@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from support.hf_models import load, save_base, torch
-from support.released import THIRD, released_python
+from support.released import FIFTH, THIRD, released_python
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
@@ -16,6 +16,7 @@ from patchswarm.daemon.trainer.sharded.assignment import Piece
 from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory, Round, Schedule, Task
 from patchswarm.daemon.trainer.tensors.arrays import Spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
+from patchswarm.daemon.trainer.transport.messages import Welcome
 
 from support.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 
@@ -24,6 +25,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.preloa
 RANK = """
 import os, sys, torch, torch.distributed as dist
 from patchswarm import Publisher
+from patchswarm.daemon.trainer import collective
 
 rank = int(sys.argv[1])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}", rank=rank, world_size=2)
@@ -31,6 +33,8 @@ publisher, part = Publisher("qwen"), {f"half{rank}": torch.ones(4, 4)}
 assert [publisher.publish_model(part, label=label) for label in ("step 1", "", "")] == [1, 2, 3]
 publisher.stage(part, rank=rank, world=2, label="")
 assert rank or publisher.commit(world=2, label="") == 4
+getattr(collective, "wait_for_ranks", lambda _: None)(60)
+assert collective.on_rank_zero(lambda: "in step") == "in step"
 dist.barrier()
 os._exit(0)
 """
@@ -89,6 +93,14 @@ def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
         assert received == sent
         assert repr(received) == repr(sent)
         assert type(received[1].rounds[0].tasks[0].pieces[0]) is Piece
+
+
+@pytest.mark.parametrize(("release", "by_token"), [(THIRD, False), (FIFTH, True)])
+def test_a_released_rank_learns_of_the_other_ranks_daemons(release, by_token):
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    data = pickling.dumps(Welcome(b"node", True, b"layout", 2, by_token, can_keep=by_token))
+    back = subprocess.run([*released_python(release), "-c", echo], input=data, capture_output=True, check=True).stdout
+    assert pickling.loads(back) == Welcome(b"node", True, b"layout", 2, by_token)
 
 
 def test_a_released_rank_gets_a_new_error_as_its_base_class():
