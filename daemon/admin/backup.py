@@ -22,10 +22,10 @@ from cryptography import x509
 from ...protocol.wire.manifest import Header
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek
+from ...storage.catalog.database import Mark
 from ...storage.catalog.signed_log import FORGOTTEN, decode_log, encode_log
 from ..config import schema
-from ..config.home import FORMAT, RESTORED, TOKENS, Home, write_private
-from ..config.mirror_url import is_writable
+from ..config.home import FORMAT, RESTORED, RESTORED_TEXT, TOKENS, Home, write_private
 from ..config.schema import Config
 from ..config.sizing import is_on_volume
 from ..config.toml import load_tables, read_text, to_toml
@@ -34,7 +34,8 @@ from ..mirror.state.progress import Progress
 from ..pki.identity import Identity, load_for_start, write_token
 from ..pki.known_peers import store_peers
 from ..pki.stored import open_catalog, read_gossip, stored_gossip
-from ..pki.term import begin_term
+from ..pki.term import begin_term, stored_term
+from ..publish.context import note_signed
 from ..publish.restore_guard import Backup
 from .inventory import StateInventory, is_saved
 from .relocation import relocated
@@ -87,8 +88,8 @@ def omitted(home: Home) -> list[Path]:
     secrets = [local.token_file, local.publish_token_file, local.admin_token_file, gateway.group_token_file]
     secrets += map(Path, filter(None, (gateway.engine_key_file, gateway.token_file, gateway.tls_cert, gateway.tls_key)))
     saved, streams = inventory.saved(), read_gossip(Identity.load(home), home).streams
-    is_mirrored = Identity.load(home).publisher_key is not None and is_writable(config.mirror.url)
-    pins = [] if is_mirrored else inventory.irreplaceable(sorted(streams))
+    is_fenced = config.mirror.is_fenced(inherited=stored_term(home.root).inherits_fence) and config.mirror.url
+    pins = [] if is_fenced and Identity.load(home).publisher_key else inventory.irreplaceable(sorted(streams))
     return [path for path in secrets if path.exists() and path not in saved] + pins
 
 
@@ -102,14 +103,14 @@ def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str,
         addresses = ", ".join(Config.load(home).node.addresses) or "no address"
         return f"node {own.node_id.hex()} restored in {home.root}; it advertises {addresses}"
     home.check()
-    own, warning = Identity.load(home), ""
+    warning = ""
     try:
         saved = x509.load_pem_x509_certificate(_read(source)[0]["keys/node.crt"])
     except (BadInputError, ValueError) as error:
         if os.path.lexists(source):
             warning = f"warning: the backup would not restore this node: {error}"
     else:
-        if saved.public_key() != own.certificate.public_key():
+        if saved.public_key() != Identity.load(home).certificate.public_key():
             raise HomeError(f"{home.root}: the home of another node than the one in {source}; choose another --home")
     if any(changes.values()):
         with home.lock():
@@ -132,7 +133,7 @@ def restore(
     now = dt.datetime.now(dt.UTC)
     with home.making():
         # First, so that the next attempt may delete what this one leaves.
-        write_private(home.root / RESTORED, b"this home has not published since its restore\n")
+        write_private(home.root / RESTORED, RESTORED_TEXT)
         write_token(home.root / TOKENS[0])  # archives made by hand may have none
         for name, data in files.items():
             (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
@@ -160,7 +161,7 @@ def _fill_catalog(home: Home, own: Identity, peers: list[list[str]], made_at: in
         known = {}
         for stream, record in gossip.streams.items():
             if record.publisher == publisher and (latest := gossip.head_header(stream)):
-                catalog.raise_mark(stream, latest.epoch, latest.version, latest.digest)
+                note_signed(catalog, stream, Mark(latest.epoch, latest.version, latest.digest))
                 known[stream] = latest.epoch, latest.version
         Backup(made_at, known, len(peers)).store(catalog)
         Progress(Progress.of(catalog).stamp, frozenset(path.stem for path in home.invites.iterdir())).store(catalog)

@@ -211,6 +211,7 @@ function showNode(node, status, fetching) {
     fact("Committed", version(status.current?.version), "",
       status.current?.on_demand ? "files on demand" : status.proven ? "verified" : status.current ? "not verified yet" : ""),
     fact("Role", status.publisher ? "publisher" : "follower"),
+    ...(node.fence ? [fact("Fence", node.fence.startsWith("on") ? "on" : "off")] : []),
     ...(progress ? [fact(`Progress (${progress.stage})`, `${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)}`)] : []),
     ...(error ? [fact("Last error", error.detail, "bad")] : []),
   ]);

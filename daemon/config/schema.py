@@ -18,7 +18,7 @@ from ...protocol.errors import MessageError
 from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
 from .home import WATCH, Home, write_private
-from .mirror_url import WEB, check_url
+from .mirror_url import check_url, is_writable
 from .proxy import Proxy, check_exception, is_excepted
 from .toml import convert, keys_of, load_tables, read_text, refuse_unknown, to_toml
 from .units import Rate, Size, is_wildcard, parse_address, with_port
@@ -501,18 +501,23 @@ class Mirror(Section, frozen=True):
         _doc("Seconds between polls of the mirror while no peer can supply a version."),
     ] = 5.0
     fence: Annotated[
-        bool,
+        bool | Literal["auto"],
         _doc(
             "On the head, claim each version number in the mirror before signing it, so that a replacement never "
-            "uses it again. Publishes are then unavailable while the store is down."
+            "uses it again. Publishes are then unavailable while the store is down. "
+            'With "auto", only a head that has replaced a fenced one does so.'
         ),
-    ] = False
+    ] = "auto"
 
     def __post_init__(self) -> None:
         if self.url:
             check_url(self.url)
-        if self.fence and self.url.partition(":")[0].lower() in ("", *WEB):
+        if self.fence is True and not is_writable(self.url):
             raise ValueError("fence needs an s3, gs, az or file URL in mirror.url")
+
+    def is_fenced(self, *, inherited: bool) -> bool:
+        """Return whether a head uses the fence, given whether the one that it replaced did."""
+        return inherited if self.fence == "auto" else bool(self.fence)
 
 
 class Log(Section, frozen=True):

@@ -163,7 +163,8 @@ def _value_advice(message: str, kind: Any, key: str) -> str:
     if message.startswith("Invalid enum value"):
         hint = get_type_hints(kind)[key]
         number = " or a number without quotes" if {int, float} & set(get_args(hint)) else ""
-        return f"choose {' or '.join(map(repr, _choices(hint)))}{number}"
+        boolean = ", or true or false without quotes" if bool in get_args(hint) else ""
+        return f"choose {' or '.join(map(repr, _choices(hint)))}{number}{boolean}"
     if not message.startswith("Expected"):
         return ""
     if not key:

@@ -34,7 +34,7 @@ class TooLongError(BucketError):
 class NoConditionsError(BucketError):
     """The store rejects conditional writes, or ignores their condition."""
 
-    remedy = "use a store with conditional writes, or remove mirror.fence"
+    remedy = "use a store with conditional writes, or set mirror.fence to false"
     exit = Exit.REFUSED
 
 

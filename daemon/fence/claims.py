@@ -12,7 +12,6 @@ import contextlib
 import secrets
 from collections.abc import Callable
 from typing import Final
-from urllib.parse import urlsplit
 
 import structlog
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from ...protocol.wire.serialization import pack
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
 from ..config.home import RESTORED
-from ..config.mirror_url import WEB
+from ..config.mirror_url import is_writable
 from ..config.schema import Mirror
 from ..errors import RefusedError, UnreachableError
 from ..errors.bucket import AccessDeniedError, BucketError, MovedError, NoConditionsError
@@ -66,7 +65,11 @@ class Fence:
     @property
     def is_on(self) -> bool:
         """Whether each version number is claimed before it is signed."""
-        return self.config.fence and self._identity.publisher_key is not None
+        return self.config.is_fenced(inherited=self._term.stored.inherits_fence) and self._writes_mirror
+
+    @property
+    def _writes_mirror(self) -> bool:
+        return self._identity.publisher_key is not None and is_writable(self.config.url)
 
     def reconfigure(self, config: Mirror) -> None:
         """Go on with other settings, without waiting for the requests to a store that is no longer used."""
@@ -131,7 +134,7 @@ class Fence:
             self._term.store(is_new=False)
             return
         claim = Claim((epoch, version), self._process)
-        await finish(asyncio.to_thread(self._catalog.put, f"claim/{stream}", pack(claim)))
+        await finish(asyncio.to_thread(self._catalog.put, f"claim/{stream}", self._receipt(claim)))
         self._wanted[stream] = claim
         try:
             await self.confirm()
@@ -166,7 +169,7 @@ class Fence:
             async with asyncio.timeout(TIMEOUT_S if self.is_on or may_write else None), self._lock:
                 if head is not None and (may_write or self._answered < call):
                     asked = self._asked
-                    await self._exchange(head, is_on=self.is_on, may_write=may_write)
+                    await self._exchange(head, may_write=may_write)
                     self._answered = asked
         except TimeoutError:
             raise BucketError(f"{self.config.url}: no answer in {TIMEOUT_S:g} s") from None
@@ -177,18 +180,20 @@ class Fence:
             raise BucketError("this head was replaced", remedy="")
 
     def _head_object(self) -> HeadObject | None:
-        url = self.config.url
-        if not url or urlsplit(url).scheme in WEB or self._identity.publisher_key is None:
+        if not self._writes_mirror:
             return None
         if self._object is None:
-            self._object = HeadObject(self.open_store(url), self._identity)
+            self._object = HeadObject(self.open_store(self.config.url), self._identity)
         return self._object
 
-    async def _exchange(self, head: HeadObject, *, is_on: bool, may_write: bool) -> None:
+    async def _exchange(self, head: HeadObject, *, may_write: bool) -> None:
         """Learn from the object, and bring it up to date. A write whose answer was lost shows in the next read."""
         term = self._term
         for _ in range(_TRIES):
             stored = await head.read()
+            if stored and stored.is_complete and term.stored.term and not term.stored.fenced_at:
+                term.store(inherits_fence=True)  # this home has not written that, and its backup may be older
+            is_on = self.is_on
             found = stored or (await head.read_spare() if is_on else HeadState())
             if is_on:
                 await head.probe()
@@ -209,12 +214,16 @@ class Fence:
                 return
             if state == stored or await head.write(state):
                 if found.is_complete and not is_on:
-                    _log.warning("this mirror was fenced, but mirror.fence is not set in config.toml")
+                    _log.warning("this mirror was fenced, but mirror.fence is off now")
                 await head.write_spare(state)
                 self._state, self.knows_all = state, state.is_complete
                 term.store(is_new=False)
                 return
         raise BucketError(f"{head.url}: something else keeps writing the head object")
+
+    def _receipt(self, claim: Claim) -> bytes:
+        """Mark a claim as this home's. A backup copies the catalog, but a restored home has another term."""
+        return pack((self._term.stored.term, claim))
 
     def _learn(self, found: HeadState) -> None:
         """Skip the numbers of other processes. This home's own last claim stays open: it knows if it signed that."""
@@ -222,7 +231,7 @@ class Fence:
             if claim.process != self._process and claim != self._state.claims.get(stream):
                 epoch, version = claim.order
                 with contextlib.suppress(StorageError):
-                    version -= self._catalog.get(f"claim/{stream}") == pack(claim)
+                    version -= self._catalog.get(f"claim/{stream}") == self._receipt(claim)
                 if version >= 0:
                     self.signed_before[stream] = max((epoch, version), self.signed_before.get(stream, _NONE))
 

@@ -30,8 +30,7 @@ from ..runtime.threads import cancellable
 from .head_address import keep_addresses
 from .record import current_record, inherited_url, signed_before, written_records
 from .state.pins import PinMirror
-from .state.progress import Progress
-from .state.writer import StateWriter
+from .state.writer import StateWriter, connect_barrier
 
 RETRY_S: Final = 10.0
 TURN_S: Final = 0.5
@@ -71,10 +70,8 @@ class MirrorService:
         self._swarm.downloader.mirror_fallback.unread = self._unread
         context.driver.fence.open_store = _open_store
         context.driver.signed_before |= signed_before(context.catalog)
-        self.pins, barrier = pins, context.driver.state_barrier
-        barrier.backup_invites = Progress.of(context.catalog).backup_invites
-        barrier.is_mirrored = lambda: key is not None and is_writable(self.config.url)
-        barrier.is_required = lambda: self.config.fence and barrier.is_mirrored()
+        self.pins = pins
+        connect_barrier(context.driver, lambda: key is not None and is_writable(self.config.url))
 
     def url_of(self, stream: str) -> str:
         """Return the URL at which this node uses a stream's mirror, or ""."""
@@ -203,6 +200,7 @@ class _Session:
         problems = [*self._failures.values(), *self.reader.problems()]
         if self.writer is not None:
             problems += self.writer.problems() + (self._pins.problems() if self._pins else [])
+            problems += filter(None, [self._barrier.doubt])
             if cause := self._barrier.error:
                 what = "have not been read from the mirror" if self._barrier.is_unread else "are not mirrored"
                 problems.append(f"the head's tokens and rights {what}: {cause}")

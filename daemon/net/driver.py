@@ -105,7 +105,7 @@ class SwarmDriver:
         self.addresses = config.node.addresses
         self.wants_snapshot: set[str] = set()
         """The streams whose mirror cannot reach the latest version with the chunks that the fleet still has."""
-        self.term = Term(identity.keys.parent, self._announce_soon, is_fenced=config.mirror.fence)
+        self.term = Term(identity.keys.parent, self._announce_soon, is_fenced=config.mirror.fence is True)
         self.fence = Fence(config.mirror, identity, self.term, self.swarm.gossip, catalog)
         self.signed_before = self.fence.signed_before
         self.peers = Peers(self.swarm, config, store, self._run_effects, self._spawn, local, self._on_renewal)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -13,7 +12,7 @@ from ...protocol.ids import digest
 from ...protocol.wire.manifest import MAX_MIRROR_URL, Locator
 from ...storage.catalog.database import Catalog
 from ..config.home import write_private
-from ..config.mirror_url import WEB
+from ..config.mirror_url import is_writable
 from .identity import Identity
 
 _KEY: Final = "enrollment peers"
@@ -57,7 +56,7 @@ def locator_key(own: Identity) -> bytes:
 
 def locator_of(own: Identity, url: str) -> Locator | None:
     """Return the locator of a head that writes to the mirror at `url`."""
-    writes = own.publisher_key is not None and url and urlsplit(url).scheme not in WEB
+    writes = own.publisher_key is not None and is_writable(url)
     return Locator(url, locator_key(own)) if writes and len(url.encode()) <= MAX_MIRROR_URL else None
 
 

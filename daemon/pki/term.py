@@ -34,17 +34,29 @@ class TermFile(msgspec.Struct, frozen=True):
 
     term: int = 0
     is_new: bool = False
-    """The home was restored, and has neither written its term to a mirror nor signed a version."""
+    """The home was restored, and has not signed, written its term to its mirror or, without one, met its fleet."""
     takes_over: bool = True
     """If not, the home acts as a copy of the first one, as it did up to 0.4.0."""
     replaced_by: int = 0
     fenced_at: tuple[str, ...] = ()
     """The mirrors whose head object may promise to know all version numbers."""
+    inherits_fence: bool = False
+    """The head that this one has replaced was fenced."""
 
 
 def begin_term(home: Path, *, takes_over: bool) -> None:
     """Have a restored home take a new term when it starts. With a fence, it takes over in any case."""
     write_private(home / TERM, msgspec.json.encode(TermFile(is_new=True, takes_over=takes_over)))
+
+
+def stored_term(home: Path) -> TermFile:
+    """Read a home's file. Raises HomeError if it is damaged."""
+    try:
+        return msgspec.json.decode((home / TERM).read_bytes(), type=TermFile)
+    except FileNotFoundError:
+        return TermFile()
+    except (OSError, msgspec.DecodeError) as error:
+        raise HomeError(f"{home / TERM}: {error}", remedy="restore a backup into an empty home") from None
 
 
 def began(term: int) -> str:
@@ -53,17 +65,12 @@ def began(term: int) -> str:
 
 
 class Term:
-    """This home's term. `changed` is called when `number` rises. Raises HomeError if its file is damaged."""
+    """A home's term. `changed` is called when `number` rises. Raises HomeError if its file is damaged."""
 
     def __init__(self, home: Path, changed: Callable[[], None] = lambda: None, *, is_fenced: bool = False) -> None:
         self._path, self._changed = home / TERM, changed
         self.replaced = asyncio.Event()
-        try:
-            self.stored = msgspec.json.decode(self._path.read_bytes(), type=TermFile)
-        except FileNotFoundError:
-            self.stored = TermFile()
-        except (OSError, msgspec.DecodeError) as error:
-            raise HomeError(f"{self._path}: {error}", remedy="restore a backup into an empty home") from None
+        self.stored = stored_term(home)
         if self.stored.replaced_by:
             self.replaced.set()
         elif self.stored.is_new and not self.stored.term:

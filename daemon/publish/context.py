@@ -84,18 +84,23 @@ class PublishContext:
         """Return the latest version that this node committed, with or without a slot."""
         signing, committed = (self._stored_mark(f"{stage}/{stream}") for stage in ("signing", "signed"))
         if signing is not None and signing.manifest in self.driver.swarm.gossip.manifests:
-            committed = signing
+            committed = max(signing, committed or signing)
         return max(filter(None, (self.catalog.mark(stream), committed)), default=None)
 
     def commit_without_slot(self, stream: str, mark: Mark, objects: list[Signed]) -> None:
         """Make a version's signed records durable, so that even after a crash this node knows them as its own."""
         self.catalog.put(f"signing/{stream}", pack(tuple(mark)))
         self.catalog.put_objects(objects)
-        self.catalog.put(f"signed/{stream}", pack(tuple(mark)))
+        note_signed(self.catalog, stream, mark)
 
     def _stored_mark(self, key: str) -> Mark | None:
         data = self.catalog.get(key)
         return unpack_as(data, Mark) if data else None
+
+
+def note_signed(catalog: Catalog, stream: str, mark: Mark) -> None:
+    """Record a version as this node's own. Unlike the high-water mark, that lets it still fetch an earlier one."""
+    catalog.put(f"signed/{stream}", pack(tuple(mark)))
 
 
 def signed(kind: ObjectKind, value: Signable, key: Ed25519PrivateKey) -> Signed:

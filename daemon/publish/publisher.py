@@ -182,8 +182,8 @@ class Publisher:
         """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
         check_stream_name(stream)
         await self._context.driver.fence.confirm()
-        await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
-        await wait_for_metadata(self._context.driver.swarm, stream)
+        is_restored = await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
+        await wait_for_metadata(self._context.driver.swarm, stream, is_restored=is_restored)
         if self._context.driver.renewal.is_copied:
             raise RefusedError(
                 "another daemon runs with the keys of this node, from a copy of its home, so their versions could "

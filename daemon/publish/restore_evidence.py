@@ -16,6 +16,7 @@ import structlog
 
 from ...protocol.gossip.membership import Member, said_at_s, verify_membership
 from ...protocol.ids import short
+from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord
 from ...storage.errors import StorageError
 from ..config.home import RESTORED, write_private
@@ -66,6 +67,8 @@ class RestoreEvidence:
             self._reason = self._missing() or await self._confirm()
             self._swarm.dialer.needs_seeds = not self._has_survivor  # new nodes must not stand in for the backup's
         _log.info("this restored head signs from now on", forced=bool(self._reason))
+        if not (self._reason or self._driver.locator):  # any later term is a successor's now, whatever the clocks say
+            self._driver.term.store(is_new=False)
         self._reason, self._swarm.dialer.needs_seeds = "", False
         self._driver.announce_evidence()
 
@@ -90,9 +93,9 @@ class RestoreEvidence:
         if any(map(swarm.is_receiving_history, followed)) or (is_early and any(map(gossip.lacks_records, followed))):
             return "it is still receiving records"
         if self._driver.fence.knows_all:  # the numbers are safe, but a step from the hosts' version is the smallest
-            is_behind = not all(self._knows(*each) for each in self._driver.signed_before.items())
-            may_learn = is_behind and not self._has_survivor and waited_s < restore_guard.WAIT_S / 2
-            return "a host may have a version that the mirror lacks" if may_learn else ""
+            may_learn = not self._has_survivor and is_early
+            is_behind = may_learn and not all(self._reaches(*each) for each in self._driver.signed_before.items())
+            return "a host may have a version that the mirror lacks" if is_behind else ""
         for beacon, _ in gossip.beacons.values():
             if not self._has_header(beacon):
                 return f"version {beacon.version} of {beacon.stream} exists, but no peer has sent its record"
@@ -154,9 +157,11 @@ class RestoreEvidence:
         return bool(self._driver.locator and (has_versions or not self._gossip.streams))
 
     def _has_header(self, version: Head | Beacon) -> bool:
-        return self._knows(version.stream, (version.epoch, version.version))
+        latest = self._gossip.head_header(version.stream)
+        is_deleted = version.epoch <= self._gossip.deleted.get(version.stream, -1)
+        return is_deleted or (latest is not None and (version.epoch, version.version) <= (latest.epoch, latest.version))
 
-    def _knows(self, stream: str, order: tuple[int, int]) -> bool:
-        latest = self._gossip.head_header(stream)
+    def _reaches(self, stream: str, order: tuple[int, int]) -> bool:
+        """Whether the mirror or a peer has a version's data. A backup has only its records."""
         is_deleted = order[0] <= self._gossip.deleted.get(stream, -1)
-        return is_deleted or (latest is not None and order <= (latest.epoch, latest.version))
+        return is_deleted or order <= (Holdings.of(self._swarm, stream).newest_order() or (0, -1))

@@ -79,14 +79,15 @@ async def wait_for_evidence(swarm: Swarm) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def wait_for_peers(swarm: Swarm, home: Path) -> None:
-    """Do as `wait_for_evidence` before a publish, which ends a home's time as a restored one."""
+async def wait_for_peers(swarm: Swarm, home: Path) -> bool:
+    """Do as `wait_for_evidence` before a publish, and return whether that ends a home's time as a restored one."""
     await wait_for_evidence(swarm)
-    if (marker := home / RESTORED).exists():
+    if is_restored := (marker := home / RESTORED).exists():
         marker.unlink(missing_ok=True)
+    return is_restored
 
 
-async def wait_for_metadata(swarm: Swarm, stream: str) -> None:
+async def wait_for_metadata(swarm: Swarm, stream: str, *, is_restored: bool = False) -> None:
     """Delay a publish while a seeding head gets back metadata that new hosts need. Its loss would cost a snapshot."""
     planner, patches = swarm.downloader.planner, swarm.downloader.inventory.patches
     if stream not in planner.seeding or not any(state.stream == stream for state in planner.wanted_metadata()):
@@ -99,7 +100,11 @@ async def wait_for_metadata(swarm: Swarm, stream: str) -> None:
         if not (left := unloaded + sum(state.missing_meta().bit_count() for state in states)):
             return
         if left < least:
-            least, deadline_s = left, time.monotonic() + _METADATA_STALL_S
+            deadline_s = time.monotonic() + _METADATA_STALL_S
+            if is_restored and least == math.inf:  # it has been asking each peer since that connected
+                asked_s = max((peer.since_s for peer in swarm.connected()), default=math.inf)
+                deadline_s = min(deadline_s, max(asked_s + _METADATA_STALL_S, time.monotonic() + SYNC_S))
+            least = left
         await asyncio.sleep(_POLL_S)
 
 
@@ -110,9 +115,11 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
     if latest is None or replica.slots.find(swarm.gossip.head_digest(stream) or b"") is not None:
         return
     if stream not in swarm.downloader.planner.seeding:
-        if (replica.slots.prefers_one or has_base) and replica.slots.mark.saved and not replica.slots.slots():
+        backup = Backup.of(catalog)
+        had_version = replica.slots.mark.saved or (backup and stream in backup.latest)
+        if (replica.slots.prefers_one or has_base) and had_version and not replica.slots.slots():
             await _download_parent(driver, replica, for_absent_hosts=True)  # as after a reboot
-        elif Backup.of(catalog) is not None:
+        elif backup is not None:
             is_unread = driver.fence.is_on and swarm.downloader.mirror_fallback.unread()
             is_mirrored = bool(driver.term.number and (is_unread or swarm.downloader.planner.mirrored.get(stream)))
             await _download_parent(driver, replica, for_absent_hosts=is_mirrored)  # the hosts may not have dialed yet

@@ -6,7 +6,7 @@ from typing import Final
 
 from ..errors import SignatureError
 from ..ids import digest, short
-from ..wire.manifest import MAX_CONTROLLERS, NodeRecord, Revocation
+from ..wire.manifest import COUNTING_REVISION, MAX_CONTROLLERS, NodeRecord, Revocation
 from ..wire.messages import ObjectKind
 from ..wire.signatures import object_digest, peek, verify
 from .digest_set import DigestSet
@@ -111,6 +111,8 @@ class NodeTable(DigestSet):
     def _is_newer(self, record: NodeRecord, current: NodeRecord) -> bool:
         if record.node_key == self.own_key and record.serial > current.serial:
             return True  # earlier releases prefer it whatever its term, so this node has to answer it
+        if min(record.revision, current.revision) < COUNTING_REVISION:  # a head that was downgraded shows no term
+            return record.serial > current.serial
         return (record.term, record.serial) > (current.term, current.serial)
 
     def _learn_revocation(self, data: bytes) -> Revocation | None:

@@ -31,6 +31,7 @@ from patchswarm.protocol.wire.manifest import (
     IndexPage,
     IssuedMembership,
     Issuer,
+    Locator,
     Manifest,
     ManifestPart,
     Membership,
@@ -89,7 +90,7 @@ from patchswarm.protocol.wire.messages import (
     decode_message,
     encode_message,
 )
-from patchswarm.protocol.wire.reports import GatewayReport, HostReport, StreamReport, Subscription
+from patchswarm.protocol.wire.reports import GatewayReport, HostReport, StreamReport, Subscription, UpdateCall
 from patchswarm.protocol.wire.reports import Role as HostRole
 from patchswarm.protocol.wire.signatures import sign, verify
 
@@ -134,6 +135,12 @@ def message(value: Message) -> Example:
 def to_head(value: tensor_socket.Message) -> Example:
     """Example of a message between a trainer node and its head, in its frame."""
     return Example(value, tensor_socket.frame, lambda data: msgspec.msgpack.decode(data[4:], type=type(value)))
+
+
+def token(value: enrollment.Token) -> Example:
+    return Example(
+        value, lambda each: enrollment.encode_token(each).encode(), lambda data: enrollment.decode_token(data.decode())
+    )
 
 
 def joining(value: enrollment.JoinMessage) -> Example:
@@ -248,6 +255,7 @@ RECORD = NodeRecord(
 ROUTER_KEY = RouterKey(digest(public(NODE)), public(PUBLISHER), 7)
 MIRROR = MirrorRecord("qwen3-8b-run17", 1, 2, ATTEMPT, CHUNK_KEY)
 POSSESSION = enrollment.Possession(bytes(32), named("authority"), public(CA), bytes(8), public(NODE))
+LOCATOR = Locator("s3://bucket/fleet", CHUNK_KEY)
 TOKEN = enrollment.Token(named("authority"), public(CA), bytes(range(8)), CHUNK_KEY, ("192.0.2.1:7700",))
 PAGE = IndexPage("qwen3-8b-run17", ATTEMPT, 0, 0, INDEX)
 
@@ -277,6 +285,10 @@ EXAMPLES: dict[str, Example] = {
     ),
     "signed-node-grants": signed(replace(RECORD, controllers=(named("node"),)), NODE),
     "signed-node-on-demand": signed(replace(RECORD, on_demand=True), NODE),
+    "signed-node-term": signed(
+        replace(RECORD, term=1_800_000_000_000_001, locator=LOCATOR, unconfirmed=True, survived=(named("head"),)), NODE
+    ),
+    "signed-report-calls": signed(replace(REPORT, calls=(UpdateCall("qwen", "step_2", (1, 4)),)), NODE),
     "signed-router-key": signed(ROUTER_KEY, NODE),
     "signed-control-call": signed(
         ControlCall(sign(ROUTER_KEY, NODE), named("host"), request_digest("POST", "/pause", b"{}"), ATTEMPT), PUBLISHER
@@ -305,19 +317,16 @@ EXAMPLES: dict[str, Example] = {
     "head-granted": to_head(tensor_socket.Granted(b"grant", [b"record"], snapshot_due=False, job=2)),
     "head-commit": to_head(tensor_socket.Commit([(b"receipt", b"report")])),
     "head-stranded": to_head(tensor_socket.Stranded(9)),
-    "token-publish": Example(
-        replace(TOKEN, publish=("qwen", "eu")),
-        lambda each: enrollment.encode_token(each).encode(),
-        lambda data: enrollment.decode_token(data.decode()),
-    ),
-    "token": Example(
-        TOKEN, lambda each: enrollment.encode_token(each).encode(), lambda data: enrollment.decode_token(data.decode())
-    ),
+    "token-publish": token(replace(TOKEN, publish=("qwen", "eu"))),
+    "token-locator": token(replace(TOKEN, locator=LOCATOR)),
+    "token": token(TOKEN),
     "join-authority": joining(enrollment.Authority(b"a certificate, DER", bytes(32))),
     "join-enrol": joining(enrollment.Enrol(bytes(range(8)), CHUNK_KEY, sign(POSSESSION, NODE))),
     "join-welcome": joining(enrollment.Welcome(b"a certificate, DER", sign(MEMBERSHIP, CA), ("192.0.2.1:7700",))),
     "join-introduction": joining(enrollment.Introduction(ObjectKind.STREAM, sign(STREAM, CA))),
     "join-refusal": joining(enrollment.Refusal(enrollment.Reason.EXPIRED)),
+    "join-refusal-revoked": joining(enrollment.Refusal(enrollment.Reason.REVOKED)),
+    "join-refusal-unavailable": joining(enrollment.Refusal(enrollment.Reason.UNAVAILABLE)),
     "message-hello": message(Hello(1, sign(RECORD, NODE))),
     "message-ping": message(Ping(1_234_567)),
     "message-pong": message(Pong(1_234_567)),

@@ -188,6 +188,7 @@ def mirror_change(home: Home) -> None:
     from ...client.errors import LocalError, UnavailableError
     from ...config.schema import Config
     from ...pki.identity import PUBLISHER_KEY
+    from ...pki.term import stored_term
 
     config = Config.load(home)
     if not (config.mirror.url and (home.keys / PUBLISHER_KEY).exists()):
@@ -199,7 +200,7 @@ def mirror_change(home: Home) -> None:
     except UnavailableError as error:
         click.echo(f"warning: {error}", err=True)
     except LocalError:
-        if config.mirror.fence:
+        if config.mirror.is_fenced(inherited=stored_term(home.root).inherits_fence):
             click.echo("warning: a replacement would forget this change until this head's daemon has run", err=True)
 
 

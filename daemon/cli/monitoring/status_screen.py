@@ -55,13 +55,18 @@ def _pictures(client: Client) -> Iterator[RenderableType]:
     """What to show, over and over; a daemon that is away for a moment is waited for."""
     while True:
         try:
-            yield picture(*look(client), client.node().warnings)
+            node = client.node()
+            yield picture(client.streams(), client.peers(), node.problems, node.warnings, node.fence)
         except DaemonError as error:
             yield Text(f"{console.printable(str(error))}; waiting for it", style="bold red")
 
 
 def picture(
-    streams: Sequence[StreamStatus], peers: Sequence[PeerStatus], problems: Sequence[str], warnings: Sequence[str] = ()
+    streams: Sequence[StreamStatus],
+    peers: Sequence[PeerStatus],
+    problems: Sequence[str],
+    warnings: Sequence[str] = (),
+    fence: str = "",
 ) -> RenderableType:
     """Streams with their progress, then peers by site."""
     parts: list[RenderableType] = [
@@ -75,6 +80,8 @@ def picture(
     parts += [
         Text(f"{s.stream}: {console.printable(s.last_error.detail)}", style="red") for s in streams if s.last_error
     ]
+    if fence:
+        parts.append(Text(f"fence: {console.printable(fence)}", style="dim"))
     parts += [Text(), _peers(peers) if peers else Text("no peers yet", style="dim")]
     return Group(*parts)
 

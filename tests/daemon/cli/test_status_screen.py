@@ -76,6 +76,7 @@ def test_streams_their_progress_and_peers_by_site_are_drawn():
     assert text.count("eu/b") == 1
     assert "qwen 9" in text
     assert "no streams yet" in drawn(picture([], [], []))
+    assert "fence: on" in drawn(picture([], [], [], fence="on"))
 
 
 def test_a_speed_that_was_never_measured_is_not_shown():

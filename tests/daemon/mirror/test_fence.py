@@ -147,6 +147,25 @@ async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(hom
     assert not await gets(homes.fence(homes.restored()), 7)
 
 
+async def test_a_backup_from_between_a_claim_and_its_signature_does_not_reopen_the_number(homes, root):
+    assert await gets(homes.fence(homes.first), 6)
+    (root / "backup").write_bytes(backup.create(homes.first))
+    assert not await gets(homes.fence(homes.restored()), 6)
+
+
+async def test_a_backup_from_before_the_fence_inherits_it_until_it_is_turned_off(homes, place):
+    assert await gets(homes.fence(homes.first), 1)
+    homes.mirror = Mirror(place.write)
+    for version in 2, 3:
+        await homes.fence(home := homes.restored()).check()
+        restarted = homes.fence(home)
+        assert [await gets(restarted, each) for each in (version - 1, version)] == [False, True]
+    restarted.reconfigure(Mirror(place.write, fence=False))
+    await restarted.check(may_write=True)
+    await (last := homes.fence(homes.restored())).check()
+    assert (restarted.is_on, last.is_on) == (False, False)
+
+
 async def test_a_head_that_crashed_in_its_takeover_does_not_displace_its_successor(homes):
     homes.fence(crashed := homes.restored())
     assert await gets(successor := homes.fence(homes.restored()), 1)
@@ -230,7 +249,7 @@ async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(home
         assert head.driver.swarm.gossip.routes(STREAM)[-1].kind is Route.STEP
 
 
-@pytest.mark.parametrize("lost", ["claimed", "announced"])
+@pytest.mark.parametrize("lost", ["claimed", "announced", "backed up"])
 async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_have(homes, root, place, lost):
     async with homes.daemon(homes.first) as old:
         await mirrored_up_to(old, await published(old, root, 0))
@@ -240,6 +259,8 @@ async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_hav
         else:
             session(old).writer._places[STREAM].contents.put = lambda *_: asyncio.Event().wait()
             await published(old, root, 1)
+        if lost == "backed up":
+            (root / "backup").write_bytes(backup.create(homes.first))
         heard = [(kind, data) for kind, _, data in old.driver.swarm.gossip.durable()]
     home = homes.restored()
     async with homes.daemon(home) as new, Single(*a_member(root, home, new.config, place)).running() as host:

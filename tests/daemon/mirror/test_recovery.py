@@ -203,7 +203,8 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
         assert await published(head, root, 2) == 2
 
 
-async def test_a_restored_head_copies_no_version_from_before_its_backup(root, place, loss, monkeypatch):
+async def test_a_head_copies_no_version_below_its_high_water_mark(root, place, loss, monkeypatch):
+    monkeypatch.setattr(backup, "note_signed", lambda catalog, stream, mark: catalog.raise_mark(stream, *mark))
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
     monkeypatch.setattr(restore_guard, "STALL_S", 0.0)
     await publish_more(loss.head, root, 0)

@@ -11,6 +11,7 @@ from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.term import Term
 from patchswarm.daemon.publish import restore_guard
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.scheduler.chunk_picker import Requester
@@ -71,6 +72,8 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
             await cluster.stop(name)
         await cluster.start("head")
         assert not cluster.head.driver.swarm.unconfirmed(), "the evidence outlasts a restart"
+        (term := Term(cluster.head.home.root)).see(int(time.time() + 5) * 10**6)
+        assert term.replaced.is_set(), "a successor whose clock is ahead wins, although this head has signed nothing"
         for stream, version in (STREAM, 3), ("other", 2):
             async with cluster.head.node.publisher.reserve(stream) as reserved:
                 assert reserved.version == version
