@@ -55,6 +55,7 @@ class RemoteHead:
         self._entering = asyncio.Lock()
         self._publishing: set[str] = set()
         self._numbers: dict[str, int] = {}
+        self._term = 0
 
     async def enter(self, stream: str, job: str) -> None:
         """Make a job known to the head, and learn the latest version. It is repeated only after the head was lost."""
@@ -87,7 +88,8 @@ class RemoteHead:
         if not is_kept():
             try:
                 async with asyncio.timeout(_PROBE_S), self._connected(""):
-                    pass
+                    if self._note_term():  # a quick replacement fails no other call
+                        raise UnavailableError("the head was replaced, and the version may have been lost with it")
             except TimeoutError:
                 raise UnavailableError(f"the head did not answer within {_PROBE_S:g} s") from None
         return messages.Kept(is_kept())
@@ -123,6 +125,7 @@ class RemoteHead:
         if (job := self._right.job or job) in self._publishing:
             raise PublishBusyError(f"a publish to stream {self.stream} is in progress", remedy="wait for it to finish")
         self._publishing.add(job)
+        self._note_term()
         try:
             async with self._connected(job) as (link, entered):
                 if entered.layout == digest(begin.layout):  # it can be many megabytes
@@ -148,6 +151,12 @@ class RemoteHead:
         except (UnavailableError, ConnectionLostError):
             self._entered = None  # so that a trainer with `retry_s` waits for the head when it connects again
             raise
+
+    def _note_term(self) -> bool:
+        """Return whether the head was replaced since the last call."""
+        record = self._gossip.nodes.get(self._right.head)
+        before, self._term = self._term, record.term if record else self._term
+        return self._term != before
 
     def _remember(self, name: str, number: int) -> None:
         """Keep a job's number for a head that a restore makes forget it. The empty name has the latest one."""
