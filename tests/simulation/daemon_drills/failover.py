@@ -39,6 +39,15 @@ def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     assert heads.step() == 4
 
 
+@drill(kind=Kind.TOKEN, delay_s=0.03, **FENCED)
+def a_version_is_lost_in_a_replacement_that_fails_no_call(s):
+    heads = begin(s)
+    heads.lose_during(heads.hooks.begin, Loss.STOPPED, Moment.SIGNATURE)
+    heads.provide(s.fleet.backups[-1], moves=False).start()
+    assert heads.finish() == 3
+    heads.check_first_step(3)
+
+
 @drill(**FENCED)
 def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
     heads, old = begin(s), s.head
@@ -54,8 +63,8 @@ def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
     s.sleep(20)
     assert list(heads.signatures.signers) == [1]
     s.fleet.store.failing = 0
-    s.host()
-    assert heads.finish() == 2
+    assert heads.hooks.finish() == 2
+    s.sleep(3)  # the head writes its address again
     for check in checks:
         check()
 

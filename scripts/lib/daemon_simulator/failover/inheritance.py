@@ -48,8 +48,8 @@ def revoke(fleet: Fleet) -> Check:
         _check_refused(fleet, token, "spent")
         fleet.require(machine, "join", token, "--site", "a", "--address", fleet.head.address)
         machine.start()
-        if world.until(machine.status, 3):
-            world.fail("inherit", f"{machine} is revoked, and learns of the stream")
+        if world.until(lambda: fleet.history.observe(machine), 3):
+            world.fail("inherit", f"{machine} is revoked, and gets a version")
         machine.destroy()
         world.count("checked: a revocation survives")
 
