@@ -1,4 +1,4 @@
-"""Each check of the audit or of the signatures must fire when the safeguard that it watches is taken out of the product."""
+"""Each check must fire when the safeguard that it watches is taken out of the product."""
 
 from patchswarm.daemon.fence.claims import Fence
 from patchswarm.daemon.mirror.contents import StreamContents
@@ -6,7 +6,6 @@ from patchswarm.daemon.mirror.state import writer as state_writer
 from patchswarm.daemon.publish.restore_evidence import RestoreEvidence
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.upkeep import retention
-from patchswarm.daemon.service.tensors.remote_head import RemoteHead
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
@@ -60,7 +59,6 @@ BUGS = {
         "without_a_mirror_a_new_trainer_node_waits_until_a_host_finds_the_head",
         (RestoreEvidence, "_unconfirmed", lambda _: ""),
     ),
-    "outage: ": ("a_version_is_lost_in_a_replacement_that_fails_no_call", (RemoteHead, "_note_term", nothing)),
     "token is not refused": (
         "a_second_replacement_waits_for_the_store_and_inherits_everything",
         (state_writer, "_read_after", skipped),

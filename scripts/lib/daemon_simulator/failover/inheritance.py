@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-
 from collections.abc import Callable
 from typing import Final
 
@@ -43,13 +42,14 @@ def revoke(fleet: Fleet) -> Check:
     if process.code:
         world.fail("progress", f"a new host cannot join: {process.error}")
     fleet.require(fleet.head, "revoke", process.output.partition(" of site ")[0].split()[-1])
+    known = fleet.history.latest  # its key opens the mirror's index until that is next written
 
     def check() -> None:
         _check_refused(fleet, token, "spent")
         fleet.require(machine, "join", token, "--site", "a", "--address", fleet.head.address)
         machine.start()
-        if world.until(lambda: fleet.history.observe(machine), 3):
-            world.fail("inherit", f"{machine} is revoked, and gets a version")
+        if world.until(lambda: fleet.history.observe(machine) > known, 3):
+            world.fail("inherit", f"{machine} is revoked, and gets a later version")
         machine.destroy()
         world.count("checked: a revocation survives")
 
