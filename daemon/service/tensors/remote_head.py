@@ -198,5 +198,5 @@ class RemoteHead:
             why = f"{address} is another node, or runs an earlier release"
         raise UnavailableError(
             f"the head, which signs each version of {self.stream}, cannot be reached ({why})",
-            remedy="start its daemon, or set retry_s",
+            remedy="start its daemon; hooks, and a Publisher with retry_s, wait for that",
         )
