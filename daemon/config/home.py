@@ -33,6 +33,7 @@ TERM: Final = "term"
 """The file that orders the homes of one head."""
 RESTORED: Final = "restored"
 """Marks a home that was restored from a backup and has not published since."""
+RESTORED_TEXT: Final = b"this home has not published since its restore\n"
 WATCH: Final = "watch"
 """The folder in which `patchswarm watch` keeps its state."""
 SERVE: Final = "serve"
@@ -161,7 +162,7 @@ class Home:
 
     def _half_restored(self) -> list[Path]:
         """Return what an unfinished restore may have written. The marker, which it writes first, comes last."""
-        if not (self.root / RESTORED).exists():
+        if not ((marker := self.root / RESTORED).is_file() and _read(marker) == RESTORED_TEXT):
             return []
         names = "keys", "invites", WATCH, "catalog.*", "config.toml", "group-token", *TOKENS, TERM, RESTORED
         return [path for name in names for path in self.root.glob(name)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from ..errors import UnreachableError
@@ -25,6 +25,12 @@ class StateBarrier:
         self.is_mirrored: Callable[[], bool] = lambda: False
         self.is_required: Callable[[], bool] = lambda: False
         """Whether a change must be in the mirror before it is confirmed."""
+        self.trusts_backup: Callable[[], bool] = lambda: False
+        """Whether the backup decides while the mirror cannot be read, as it does after a plain `restore`."""
+        self.keep: Callable[[str], Awaitable[None]] = lambda _setting: asyncio.sleep(0)
+        """Keeps the unread state from replacing one of the catalog's settings."""
+        self.doubt = ""
+        """Why tokens or rights that were withdrawn may be valid again."""
         self.backup_invites: frozenset[str] | None = None
         """From a restore until the mirror has been read, the IDs of the invites that may be out of date."""
         self.lock = asyncio.Lock()
@@ -44,16 +50,19 @@ class StateBarrier:
 
     async def read(self) -> None:
         """Wait while the state `is_unread`. Raises UnreachableError."""
-        what = "this head was restored from a backup, and has not read its later state from the mirror"
-        await self._wait(lambda: not self.is_unread, what, "try again when the mirror works")
+        await self._read(may_fail=self.trusts_backup())
 
     async def read_for_publish(self) -> None:
         """Do as `read`. Without `mirror.fence`, a store that is down does not hold up publishing."""
+        await self._read(may_fail=True)
+
+    async def _read(self, *, may_fail: bool) -> None:
+        what = "this head was restored from a backup, and has not read its later state from the mirror"
         try:
-            if self.is_required() or not self.error:
-                await self.read()
+            if self.is_required() or not (may_fail and self.error):
+                await self._wait(lambda: not self.is_unread, what, "try again when the mirror works")
         except UnreachableError:
-            if self.is_required():
+            if self.is_required() or not may_fail:
                 raise
             self.error = self.error or _SILENT
 
@@ -68,9 +77,12 @@ class StateBarrier:
         )
 
     @contextlib.asynccontextmanager
-    async def changing(self) -> AsyncIterator[None]:
-        """Enclose a change between `read` and `save`."""
+    async def changing(self, setting: str = "") -> AsyncIterator[None]:
+        """Enclose a change between `read` and `save`. `setting` is its key in the catalog, if a merge replaces that."""
         await self.read()
+        async with self.lock:
+            if setting and self.backup_invites is not None:
+                await self.keep(setting)
         yield
         await self.save()
 

@@ -18,6 +18,7 @@ from ...protocol.wire.signatures import sign
 from ..client.errors import ForbiddenError, InvalidRequestError
 from ..client.fleet import Controller, Controllers
 from ..net.driver import SwarmDriver
+from ..net.node_record import GRANTS
 from ..pki.identity import Identity
 from ..pki.issuers import is_issuer
 
@@ -80,7 +81,7 @@ class ControlRights:
         if not _NODE_ID.fullmatch(name):
             raise InvalidRequestError(f"{name[:80]!r} is not a node ID", remedy="give its 64 hex digits")
         node = bytes.fromhex(name)
-        async with self._driver.state_barrier.changing(), self._changing:
+        async with self._driver.state_barrier.changing(GRANTS), self._changing:
             known = controllers(self._gossip)
             if not (self._driver.node in known and known[self._driver.node].issuer):
                 raise ForbiddenError(

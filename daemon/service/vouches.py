@@ -99,7 +99,7 @@ class Vouching:
             raise InvalidRequestError(f"{name[:80]!r} is not an ID", remedy="give its 64 hex digits")
         if not self._is_issuer(self._driver.node):
             raise ForbiddenError("only a node with a valid issuing key can vouch", remedy="run the command on the head")
-        async with self._driver.state_barrier.changing(), self._changing:
+        async with self._driver.state_barrier.changing(VOUCHES), self._changing:
             witness, known = bytes.fromhex(name), set(self._stored.witnesses)
             if not (granted or witness in known):
                 raise InvalidRequestError(f"{name} is no witness of this node", remedy="see 'patchswarm vouch list'")

@@ -240,6 +240,10 @@ class Gossip(NodeTable):
         words += [self._bodies[name] for name in set(headers.values()) if name in self._bodies]
         return sorted(words)
 
+    def deletions(self) -> list[bytes]:
+        """Return the signed record of each stream's last deletion."""
+        return [self._set[self._record_digests[stream][epoch]][1] for stream, epoch in sorted(self.deleted.items())]
+
     def introductions(self) -> list[tuple[ObjectKind, bytes]]:
         """Return the (kind, signed bytes) of each mirrored stream's record and mirror record."""
         streams = {(record.stream, record.epoch) for record in self.mirrors.values()}

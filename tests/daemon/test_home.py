@@ -125,6 +125,13 @@ def test_an_empty_folder_of_the_users_stays_when_making_fails(home):
     assert list(home.root.iterdir()) == []
 
 
+def test_a_users_folder_with_the_name_of_the_restore_marker_is_not_deleted(home):
+    (kept := home.root / "restored" / "model").mkdir(parents=True)
+    with pytest.raises(ZeroDivisionError), home.making():
+        raise ZeroDivisionError
+    assert kept.exists()
+
+
 def test_a_making_cut_short_by_a_crash_is_made_again(home):
     code = (
         "import os, sys; from patchswarm.daemon.config.home import Home, write_private\n"

@@ -86,6 +86,7 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     nobody = Ed25519PrivateKey.generate().public_key().public_bytes_raw()
     record = StreamRecord(name, found.epoch + 1, nobody, deleted=True)
     spread(Config.load(home).local.socket, "stream", sign(record, ca_key))
+    keys.mirror_change(home)
     if as_json:
         console.print_json({"stream": name, "epoch": record.epoch, "outdated_nodes": cluster.outdated_nodes})
     else:

@@ -39,6 +39,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     settings: dict[str, bytes]
     revocations: tuple[bytes, ...]
     peers: tuple[str, ...]
+    deletions: tuple[bytes, ...] = ()
 
 
 def folder_of(node: bytes, kind: str = "state") -> str:
@@ -56,18 +57,22 @@ def stamps_of(names: Iterable[str]) -> list[Stamp]:
     return sorted((int(found[1], 16), int(found[2], 16)) for name in names if (found := _NAME.fullmatch(name)))
 
 
-def seal_state(state: State, stamp: Stamp, key: Ed25519PrivateKey) -> bytes:
-    """Sign a state and its stamp with the head's node key, and encrypt it to that key."""
-    body = pack(state)
-    return encrypt(key.sign(_DOMAIN + pack(stamp) + digest(body)) + body, key.public_key().public_bytes_raw(), _DOMAIN)
+def seal(body: bytes, name: Stamp | str, key: Ed25519PrivateKey) -> bytes:
+    """Sign a state with its stamp, or a pin's key with its prefix, and encrypt it. Both use the head's node key."""
+    return encrypt(key.sign(_DOMAIN + pack(name) + digest(body)) + body, key.public_key().public_bytes_raw(), _DOMAIN)
 
 
-def open_state(sealed: bytes, stamp: Stamp, key: Ed25519PrivateKey) -> State:
-    """Return the state that this key signed under this stamp. Raises ProtocolError."""
+def unseal(sealed: bytes, name: Stamp | str, key: Ed25519PrivateKey) -> bytes:
+    """Return what this key signed under this name. Raises SealError."""
     signed = decrypt(sealed, key, _DOMAIN)
     signature, body = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
     try:
-        key.public_key().verify(signature, _DOMAIN + pack(stamp) + digest(body))
+        key.public_key().verify(signature, _DOMAIN + pack(name) + digest(body))
     except InvalidSignature:
         raise SealError("this head did not sign it") from None
-    return unpack_as(body, State, limit=MAX_STATE_BYTES)
+    return body
+
+
+def open_state(sealed: bytes, stamp: Stamp, key: Ed25519PrivateKey) -> State:
+    """Return the state with this stamp. Raises ProtocolError."""
+    return unpack_as(unseal(sealed, stamp, key), State, limit=MAX_STATE_BYTES)

@@ -57,7 +57,7 @@ class PinObjects:
         self, local: Checkout, sizes: Mapping[str, int], throttle: Callable[[int], Awaitable[None]]
     ) -> None:
         """Upload what `sizes` lacks. Each block is verified first."""
-        blocks = block_table(local.layout).tolist()
+        blocks = await asyncio.to_thread(lambda: block_table(local.layout).tolist())
 
         def read(number: int) -> bytes:
             file, offset, size = blocks[number]
@@ -72,7 +72,8 @@ class PinObjects:
             await throttle(blocks[number][2])
             await self._bucket.put(f"{self._path}{number}", await asyncio.to_thread(read, number))
 
-        await _each(put, (at for at, block in enumerate(blocks) if sizes.get(str(at)) != block[2] + _OVERHEAD_BYTES))
+        missing = (at for at, block in enumerate(blocks) if sizes.get(str(at)) != block[2] + _OVERHEAD_BYTES)
+        await _each(put, await asyncio.to_thread(lambda: list(missing)))
         tables = await asyncio.to_thread(lambda: self._seal(_TABLES, pack((local.layout.encode(), local.digests))))
         if sizes.get(_TABLES) != len(tables):
             await self._bucket.put(self._path + _TABLES, tables)
@@ -81,7 +82,7 @@ class PinObjects:
         """Write the pin's files into a new directory, and verify them."""
         data, digests = msgspec.msgpack.decode(await self._get(_TABLES, 2 * MAX_BLOB_BYTES), type=tuple[bytes, bytes])
         layout = await asyncio.to_thread(decode_layout, data)
-        blocks = block_table(layout).tolist()
+        blocks = await asyncio.to_thread(lambda: block_table(layout).tolist())
 
         def allocate() -> None:
             with space.reserve(folder.parent, layout.size, f"a copy of version {self._pin.version}"):

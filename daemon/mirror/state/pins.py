@@ -1,7 +1,8 @@
 """Keep the head's pins in the mirror.
 
 The head's state lists each pin with the key of its objects. A replacement inherits that list, and downloads a pin only
-when it is used, so that a model's worth of bytes for each does not delay the next step.
+when it is used, so that a model's worth of bytes for each does not delay the next step. Each pin's key also lies
+beside its objects, so a pin outlasts the loss of the state. Only the objects of a pin that was dropped are deleted.
 """
 
 from __future__ import annotations
@@ -10,30 +11,30 @@ import asyncio
 import contextlib
 import secrets
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from ....protocol.backoff import doubled
+from ....protocol.errors import SealError
 from ....storage.errors import StorageError
 from ....storage.pins import Checkout, PinStore, VersionId
 from ....storage.space import Space
 from ...errors import DaemonError, UnreachableError
-from ...errors.bucket import BucketError
+from ...errors.bucket import BucketError, NotThereError, TooLongError
 from ...net.driver import SwarmDriver
 from ...runtime.threads import finish
 from .. import audit
-from .format import folder_of
+from .format import folder_of, seal, unseal
+from .pin_list import PINS, PinList
 from .pin_objects import PinObjects, prefix_of
 
 if TYPE_CHECKING:
     from ..bucket import Bucket
 
-PINS: Final = "mirrored pins"
-"""The catalog's key for the pins and their keys."""
 TURN_S: Final = 1.0
+_KEY: Final = "key"
+_MAX_KEY_BYTES: Final = 1 << 16
 _FAILURES: Final = (DaemonError, StorageError, OSError)
 
 
@@ -46,6 +47,7 @@ class PinMirror:
         self._folder = folder_of(driver.node, "pins")
         self._bucket: Bucket | None = None
         self._keys: dict[VersionId, bytes] = {}
+        self._strays: list[str] = []
         self._whole: set[VersionId] = set()
         self._errors: dict[VersionId | None, str] = {}  # None stands for all pins
         self._due, self._progress = asyncio.Event(), asyncio.Event()
@@ -58,7 +60,7 @@ class PinMirror:
 
     def problems(self) -> list[str]:
         """Name the pins that a replacement would not get."""
-        return [
+        return self._strays + [
             f"pinned version {pin.version} of {pin.stream} is not mirrored: {cause}"
             for pin in self._keys
             if (cause := self._cause(pin))
@@ -66,6 +68,10 @@ class PinMirror:
 
     async def add(self, pin: VersionId) -> None:
         """Have a pin of this home uploaded, and with `mirror.fence`, wait for that. Raises UnreachableError."""
+        if not self.barrier.is_mirrored():
+            return
+        async with self.barrier.lock:
+            await self._change(add=[pin])
         self._whole.discard(pin)
         self._errors = {each: cause for each, cause in self._errors.items() if each not in (pin, None)}
         self._due.set()
@@ -86,7 +92,8 @@ class PinMirror:
     async def remove(self, pin: VersionId) -> None:
         """Forget a pin whose files have left the home, and have its objects deleted. Raises StorageError."""
         async with self.barrier.lock:
-            await self._replace({each: key for each, key in self._keys.items() if each != pin})
+            order = pin.epoch, pin.version  # all that is known of a pin with a damaged record
+            await self._change(drop=[each for each in self.of(pin.stream) if (each.epoch, each.version) == order])
         self._due.set()
 
     async def download(self, pin: VersionId, folder: Path, threads: int) -> Checkout:
@@ -108,25 +115,39 @@ class PinMirror:
                 self._progress.set()
                 failures, wait_s = failures + 1 if self._errors else 0, audit.interval_s(objects)
                 with contextlib.suppress(TimeoutError):
-                    idle_s = wait_s if self._keys else None
+                    idle_s = wait_s if self._keys or self._strays else None
                     async with asyncio.timeout(doubled(TURN_S, failures, wait_s) if failures else idle_s):
                         await self._due.wait()
         finally:
-            self._bucket, self._whole, self._errors = None, set(), {}
+            self._bucket, self._whole, self._errors, self._strays = None, set(), {}, []
 
     async def _synchronize(self, bucket: Bucket, write_state: Callable[[], Awaitable[None]]) -> int:
         """Make the mirror agree with the pins, and return how many objects it had."""
-        await write_state()  # this reads it first, which may replace the keys
-        keys = await self._register()
-        await write_state()
         listed: defaultdict[str, dict[str, int]] = defaultdict(dict)
         for name, size in (await bucket.sizes(self._folder)).items():
             prefix, _, part = name.partition("-")
             listed[prefix][part] = size
+        undeleted = []
+        if dropped := sorted(listed.keys() & self._list.dropped):  # first, because a full store takes no write
+            try:
+                await self._driver.fence.check()
+                await bucket.delete(f"{self._folder}/{prefix}-{part}" for prefix in dropped for part in listed[prefix])
+            except BucketError as error:
+                undeleted.append(f"an unpinned version cannot be deleted from the mirror: {error}")
+        await write_state()  # this reads it first, which may change the list
+        self._strays = undeleted + await self._adopt(bucket, listed)
+        await self._register()
+        keys = self._keys
+        await write_state()
         self._errors.pop(None, None)
+        if (listed.keys() - dropped).intersection(self._list.dropped):
+            self._due.set()
         for pin, key in keys.items():
             objects, sizes = PinObjects(bucket, self._folder, pin, key), listed[prefix_of(key)]
             try:
+                sealed = seal(PinList(((pin, key),)).encode(), prefix_of(key), self._driver.identity.node_key)
+                if sizes.get(_KEY) != len(sealed):
+                    await bucket.put(f"{self._folder}/{prefix_of(key)}-{_KEY}", sealed)
                 if self._store.has(pin):
                     local = await asyncio.to_thread(self._store.describe, pin)
                     await objects.upload(local, sizes, self._driver.peers.chunk_io.throttle_upload)
@@ -142,31 +163,53 @@ class PinMirror:
                     self._whole.add(pin)
                 self._errors.pop(pin, None)
             self._progress.set()
-        if unpinned := sorted(listed.keys() - set(map(prefix_of, keys.values()))):
-            await self._driver.fence.check()  # after the listing, which therefore has no object of a later head
-            await bucket.delete(f"{self._folder}/{prefix}-{part}" for prefix in unpinned for part in listed[prefix])
         return sum(map(len, listed.values()))
 
-    async def _register(self) -> dict[VersionId, bytes]:
-        """Give each new pin a key, and drop those of deleted streams."""
+    async def _adopt(self, bucket: Bucket, listed: Mapping[str, Mapping[str, int]]) -> list[str]:
+        """Add the pins that the mirror has and the list lacks, as after the loss of the state. Name the rest."""
+        strays = []
+        for prefix in sorted(listed.keys() - {*map(prefix_of, self._keys.values()), *self._list.dropped}):
+            try:
+                got = await bucket.get(f"{self._folder}/{prefix}-{_KEY}", _MAX_KEY_BYTES)
+                found = PinList.decode(unseal(got.data if got else b"", prefix, self._driver.identity.node_key))
+            except (NotThereError, TooLongError, SealError):
+                strays.append(f"{bucket.url}/{self._folder}/{prefix}-* is a pin without a key: restore or delete it")
+                continue
+            async with self.barrier.lock:
+                pin = found.keys[0][0]
+                if key := self._keys.get(pin):  # of two copies, a whole one stays
+                    if PinObjects(bucket, self._folder, pin, key).is_whole(listed.get(prefix_of(key), {})):
+                        found = PinList(dropped=(prefix,))
+                    else:
+                        found = PinList(found.keys, (prefix_of(key),))
+                await self._merge(found)
+        return strays
+
+    async def _register(self) -> None:
+        """Drop the pins of deleted streams. With `mirror.fence`, add those that are older than the mirror's list."""
         gossip = self._driver.swarm.gossip
         async with self.barrier.lock:
-            streams = sorted(gossip.streams)
+            streams = sorted(gossip.streams) if self.barrier.is_required() else []
             local = await asyncio.to_thread(lambda: [pin for stream in streams for pin in self._store.list(stream)])
-            live = (pin for pin in (*self._keys, *local) if pin.epoch > gossip.deleted.get(pin.stream, -1))
-            await self._replace({pin: self._keys.get(pin) or secrets.token_bytes(32) for pin in live if pin.manifest})
-        return self._keys
+            await self._change(
+                add=[pin for pin in local if pin.manifest and pin.epoch > gossip.deleted.get(pin.stream, -1)],
+                drop=[pin for pin in self._keys if pin.epoch <= gossip.deleted.get(pin.stream, -1)],
+            )
 
-    async def _replace(self, keys: dict[VersionId, bytes]) -> None:
+    async def _change(self, *, add: Iterable[VersionId] = (), drop: Iterable[VersionId] = ()) -> None:
+        new = tuple((pin, secrets.token_bytes(32)) for pin in add if pin not in self._keys)
+        await self._merge(PinList(new, tuple(prefix_of(self._keys[pin]) for pin in drop)))
+
+    async def _merge(self, other: PinList) -> None:
         try:
-            if keys != self._keys:
-                await finish(asyncio.to_thread(self._driver.catalog.put, PINS, msgspec.json.encode([*keys.items()])))
+            if (merged := self._list.merged(other)) != self._list:
+                await finish(asyncio.to_thread(self._driver.catalog.put, PINS, merged.encode()))
         finally:
             self._load()
 
     def _load(self) -> None:
-        stored = self._driver.catalog.get(PINS) or b"[]"
-        self._keys = dict(msgspec.json.decode(stored, type=list[tuple[VersionId, bytes]]))
+        self._list = PinList.decode(self._driver.catalog.get(PINS))
+        self._keys = dict(self._list.keys)
         self._whole.intersection_update(self._keys)
         self._errors = {pin: cause for pin, cause in self._errors.items() if pin is None or pin in self._keys}
 

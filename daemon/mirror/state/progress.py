@@ -18,6 +18,8 @@ class Progress(msgspec.Struct, frozen=True):
     """The home knows all that the state with this (term, serial) holds, and so does any backup of it."""
     backup_invites: frozenset[str] | None = None
     """From a restore until the mirror has been read, the IDs of the invites that may be out of date."""
+    kept: frozenset[str] = frozenset()
+    """The settings that commands have changed during that time."""
 
     @classmethod
     def of(cls, catalog: Catalog) -> Progress:

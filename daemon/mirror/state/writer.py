@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import structlog
+from msgspec.structs import replace
 
 from ....protocol.backoff import doubled
 from ....protocol.errors import ProtocolError
 from ....protocol.wire.messages import ObjectKind
+from ....protocol.wire.serialization import pack
 from ....storage.catalog.database import Catalog
 from ....storage.errors import StorageError
 from ...config.home import Home
@@ -23,11 +26,14 @@ from ...config.mirror_url import is_writable
 from ...errors import DaemonError
 from ...errors.bucket import BucketError, TooLongError
 from ...net.driver import SwarmDriver
+from ...net.node_record import VOUCHES
+from ...pki import invites
 from ...pki.identity import Identity
 from ...pki.state_barrier import WAIT_S
 from ...runtime.threads import finish
 from .. import audit
-from .format import MAX_STATE_BYTES, Stamp, State, folder_of, open_state, path_of, seal_state, stamps_of
+from ..recovery_format import recovery_folder
+from .format import MAX_STATE_BYTES, Stamp, State, folder_of, open_state, path_of, seal, stamps_of
 from .home import collect, merge
 from .progress import Progress
 
@@ -39,10 +45,25 @@ _log: Final = structlog.get_logger(__name__)
 POLL_S: Final = 5.0
 """The delay for changes of which nothing tells the writer, such as a new peer or another issuer's revocation."""
 RETRY_S: Final = 0.25
+_DELETE_S: Final = 2.0  # the next change waits meanwhile
 
 
 class _DamagedError(BucketError):
     remedy = "delete it to go on with the backup's tokens and rights"
+
+
+def connect_barrier(driver: SwarmDriver, is_mirrored: Callable[[], bool]) -> None:
+    """Tell the driver's `state_barrier` what to wait for. Raises StorageError."""
+    barrier, catalog = driver.state_barrier, driver.catalog
+
+    async def keep(setting: str) -> None:
+        progress = Progress.of(catalog)
+        await finish(asyncio.to_thread(replace(progress, kept=progress.kept | {setting}).store, catalog))
+
+    barrier.backup_invites = Progress.of(catalog).backup_invites
+    barrier.is_mirrored, barrier.keep = is_mirrored, keep
+    barrier.is_required = lambda: driver.fence.is_on
+    barrier.trusts_backup = lambda: not driver.term.number
 
 
 async def read_before_start(url: str, own: Identity, catalog: Catalog) -> None:
@@ -117,8 +138,9 @@ class StateWriter:
             outdated = await self._put() if await self._collect() != self._written else []
             self._barrier.error = ""
             self._barrier.advance(changes)
-            with contextlib.suppress(BucketError):  # the next write lists them again
-                await self._bucket.delete(path_of(self._own.node_id, each) for each in outdated)
+            with contextlib.suppress(BucketError, TimeoutError):  # the next write lists them again
+                async with asyncio.timeout(_DELETE_S):
+                    await self._bucket.delete(path_of(self._own.node_id, each) for each in outdated)
 
     async def _read(self) -> None:
         driver, barrier, catalog = self._driver, self._barrier, self._catalog
@@ -136,12 +158,33 @@ class StateWriter:
                     await finish(asyncio.to_thread(merge, self._home, catalog, *found))
                 finally:  # a merge that is cancelled still completes
                     driver.learn((ObjectKind.REVOCATION, each) for each in found[1].revocations)
+                    driver.learn((ObjectKind.STREAM, each) for each in found[1].deletions)
                     for reload in barrier.reloads:
                         reload()
         if barrier.backup_invites is not None:
-            await finish(asyncio.to_thread(Progress(Progress.of(catalog).stamp).store, catalog))
+            if cause := await self._why_in_doubt():
+                barrier.doubt = (
+                    f"tokens or rights that were withdrawn after the backup may be valid again, because {cause}: "
+                    "check 'patchswarm invite --list', 'control list' and 'vouch list', and then restart the daemon"
+                )
+                _log.error("the head's state may be out of date", reason=barrier.doubt)
+            async with barrier.lock:
+                await finish(asyncio.to_thread(Progress(Progress.of(catalog).stamp).store, catalog))
         self._has_read, barrier.backup_invites = True, None
         barrier.advance()
+
+    async def _why_in_doubt(self) -> str:
+        """Say why a restored head may allow more than its predecessor did, or return ""."""
+        own, progress = self._own, Progress.of(self._catalog)
+        stamps = stamps_of(await self._bucket.sizes(folder_of(own.node_id)))
+        if stamps and stamps[-1] >= progress.stamp:
+            return "rights were changed before the mirror was read" if progress.kept else ""
+        if not any(progress.stamp) and not await self._bucket.sizes(recovery_folder(own.ca_public_key)):
+            return ""  # no head has written a state
+        held = await asyncio.to_thread(invites.listing, self._home.invites)
+        old = [each for each in held if each.id in (progress.backup_invites or ()) and each.uses_left]
+        allows = old or self._driver.grants or self._catalog.get(VOUCHES)
+        return f"{self._bucket.url} lacks the head's latest state" if allows else ""
 
     def _see(self, stamp: Stamp) -> None:
         self._driver.term.see(stamp[0])
@@ -153,7 +196,8 @@ class StateWriter:
         online, nodes = swarm.presence.online(), swarm.gossip.nodes
         others = sorted(nodes.keys() - {self._own.node_id}, key=lambda node: (node not in online, node))
         peers = [address for node in others if not nodes[node].unlisted for address in nodes[node].addresses[:2]]
-        return await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers))
+        deletions = swarm.gossip.deletions()
+        return await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers, deletions))
 
     async def _put(self) -> list[Stamp]:
         """Write a new object, and return those that it outdates."""
@@ -171,7 +215,7 @@ class StateWriter:
         # Stored first, so that a state with a later stamp than a backup's is also younger than that backup.
         await finish(asyncio.to_thread(Progress(stamp).store, self._catalog))
         state = await self._collect()
-        path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal_state, state, stamp, own.node_key)
+        path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal, pack(state), stamp, own.node_key)
         await self._bucket.put(path, sealed)
         await driver.fence.check()
         self._written, self._object, self._audited_s = state, (path, len(sealed)), time.monotonic()

@@ -5,7 +5,16 @@ import contextlib
 import itertools
 
 import pytest
-from daemon.mirror.test_mirroring import STREAM, a_head, mirrored_up_to, place, published, quick  # noqa: F401
+from daemon.mirror.test_mirroring import (  # noqa: F401
+    STREAM,
+    a_head,
+    has_problem,
+    mirrored_up_to,
+    place,
+    published,
+    quick,
+    session,
+)
 from daemon.single import Single, member_of, until
 from local_fleet import free_port
 from msgspec.structs import replace
@@ -19,6 +28,7 @@ from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError, UnreachableError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
 from patchswarm.daemon.mirror import audit
+from patchswarm.daemon.mirror.bucket import Bucket, BucketError
 from patchswarm.daemon.mirror.recovery_format import decrypt, encrypt
 from patchswarm.daemon.mirror.state import pins, writer
 from patchswarm.daemon.pki import enrollment, invites, state_barrier
@@ -29,7 +39,9 @@ from patchswarm.daemon.pki.term import ReplacedError
 from patchswarm.daemon.service.tensors.head_link import Enter
 from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.wire.enrollment import decode_token
+from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
 
 # ruff: noqa: F811
 
@@ -46,9 +58,9 @@ class Heads:
     def back_up(self):
         (self.root / "backup").write_bytes(backup.create(self.home))
 
-    def restore(self):
+    def restore(self, command=backup.ensure_restored):
         self.home = Home.at(self.root / next(self.names))
-        backup.ensure_restored(self.root / "backup", self.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}})
+        command(self.root / "backup", self.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}})
         return self
 
     def running(self):
@@ -93,6 +105,8 @@ async def test_tokens_revocations_and_jobs_survive_two_replacements(heads):
         heads.withdraw(withdrawn)
         trainer = await heads.join(publishing)
         await head.driver.accept(ObjectKind.REVOCATION, revocation(head.identity, bytes(32), None))
+        deletion = sign(StreamRecord("gone", 2, bytes(32), deleted=True), head.identity.ca_key)
+        await head.driver.accept(ObjectKind.STREAM, deletion)
         assert [await job_number(head, name) for name in "ab"] == [1, 2]
         await heads.join(used)
     heads.restore().withdraw(withdrawn_later)
@@ -107,6 +121,8 @@ async def test_tokens_revocations_and_jobs_survive_two_replacements(heads):
         ((stream, invite),) = invites.for_publishing(heads.home.invites)
         assert (stream, invite.spent_by, invite.uses_left) == (STREAM, (trainer.hex(),), 4)
         assert head.driver.swarm.gossip.members.is_revoked(bytes(32))
+        assert head.driver.swarm.gossip.deleted == {"gone": 2}
+        assert not head.driver.state_barrier.doubt
         assert [await job_number(head, name) for name in "cab"] == [3, 1, 2]
     assert not any(trainer.hex().encode() in data for data in heads.place.files.values())
 
@@ -258,6 +274,65 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         assert read_tree(*heads.home.root.glob(f"pins/{STREAM}/*/files")) == read_tree(root / "trainer" / "0")
         await history.unpin(STREAM, 1)
         await until(lambda: not objects())
+
+
+@pytest.mark.parametrize("fault", ["missing", "older"])
+async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, root, monkeypatch, fault):
+    token, state = heads.invite(), heads.place.folder / "state"
+    async with heads.running() as head:
+        await head.driver.state_barrier.save()
+        older = {path: data for path, data in heads.place.files.items() if state in path.parents}
+        await head.node.service.hosts.set_witness(head.driver.node.hex(), granted=False)
+        heads.back_up()
+        heads.withdraw(token)
+        await head.node.service.history.pin(STREAM, await published(head, root, 0))
+    (stray := next(heads.place.folder.glob("pins/*")) / "lost-0").write_bytes(b"a pin without its key")
+    for path in list(state.glob("*/*")):
+        path.unlink()
+    for path in older if fault == "older" else ():
+        path.write_bytes(older[path])
+    async with heads.restore().running() as head:
+        mirror = head.node._mirroring.pins
+        await until(lambda: has_problem(head, "may be valid again") and has_problem(head, "without a key"))
+        (pin,) = mirror.of(STREAM)
+        assert read_tree((await mirror.download(pin, root / "copy", 1)).files) == read_tree(root / "trainer" / "0")
+
+        async def full(*_, **__):
+            raise BucketError("no space left on device")
+
+        monkeypatch.setattr(Bucket, "put", full)
+        await mirror.remove(pin)
+        await until(lambda: list(stray.parent.iterdir()) == [stray])
+
+
+async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_again(heads, root):
+    backup._change_config(heads.home, {"mirror": {"url": "", "fence": False}})
+    async with heads.running() as head:
+        history, mirror = head.node.service.history, head.node._mirroring.pins
+        await history.pin(STREAM, await published(head, root, 0))
+        head.node.reconfigure(replace(head.config, mirror=replace(head.config.mirror, url=heads.place.write)))
+        await until(mirror._progress.is_set)
+        assert not any(heads.place.folder.glob("pins/*/*"))
+        await history.pin(STREAM, 1)
+        await until(lambda: any(heads.place.folder.glob("pins/*/*-tables")))
+
+
+async def test_a_plain_restore_without_a_fence_does_not_need_the_store(heads):
+    backup._change_config(heads.home, {"mirror": {"fence": False}})
+    token = heads.invite()
+    async with heads.running() as head:
+        await head.driver.set_grants((bytes(32),))
+        heads.back_up()
+        young = heads.invite()
+        await session(head)._state.write()
+    async with contextlib.AsyncExitStack() as stack:
+        with heads.outage():
+            head = await stack.enter_async_context(heads.restore(backup.restore).running())
+            await heads.join(token)
+            await head.node.service.hosts.set_controller(bytes(32).hex(), granted=False)
+        await until(lambda: not head.driver.state_barrier.is_unread)
+        assert head.driver.grants == ()
+        await heads.join(young)
 
 
 def test_a_job_that_began_before_the_mirror_was_read_goes_on():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.util
 import re
 import shutil
 import sys
@@ -581,7 +582,9 @@ async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, pla
 @pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_permission(root, s3, monkeypatch):
-    pytest.importorskip("torch")
+    if not importlib.util.find_spec("torch"):  # only the ranks import it
+        pytest.skip("torch is not installed")
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.5)  # more listings would leave the S3 server no time for uploads
     monkeypatch.setattr(parts, "POLL_S", 0.05)
     monkeypatch.setattr(parts, "RETRY_S", 0.1)
     monkeypatch.setattr(transfer, "PATIENCE_S", 600)  # the head passes nothing on
@@ -609,8 +612,8 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
             monkeypatch.setattr(bucket.Bucket, "sizes", sizes)
             await store.delete([list_path(record), *(chunk_path(record, name) for name in before)])
             async with asyncio.timeout(60):
-                while (found := await audit.list_contents(store, record)).chunks != before or not found.index_bytes:
-                    pass
+                while (found := await audit.list_contents(store, record)).chunks != before or not found.index_bytes:  # noqa: ASYNC110
+                    await asyncio.sleep(0.2)
         await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
 
 
@@ -622,7 +625,8 @@ async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, mon
 
     async def faulty(self, paths):
         if paths := list(paths):
-            began.set()
+            if "/chunks/" in paths[0]:
+                began.set()
             if fault == "fail" and not healed.is_set():
                 raise bucket.AccessDeniedError("no deletes today")
             await healed.wait()
