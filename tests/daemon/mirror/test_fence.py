@@ -75,6 +75,8 @@ def homes(root, place, monkeypatch):
     monkeypatch.setattr(restore_guard, "WAIT_S", 0.2)
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
     monkeypatch.setattr(restore_guard, "_SLACK_S", 30.0)
+    monkeypatch.setattr(restore_guard, "STALL_S", 600.0)  # no test may pass by giving up on a parent
+    monkeypatch.setattr(claims, "TIMEOUT_S", 60.0)  # a new SeaweedFS makes no volume for 10 s
     with contextlib.ExitStack() as stack:
         yield Homes(root, place.write, stack)
 
@@ -110,7 +112,6 @@ async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(hom
 
 @pytest.mark.extended
 async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
-    monkeypatch.setattr(claims, "TIMEOUT_S", 60.0)  # a new server makes no volume for 10 s
     with seaweedfs(root / "weed") as endpoint, serving(front := S3Front(endpoint)) as url:
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         homes.mirror = Mirror(f"s3://{S3_BUCKET}/fleet", 0.1, fence=True)
@@ -266,7 +267,7 @@ async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_hav
     async with homes.daemon(home) as new, Single(*a_member(root, home, new.config, place)).running() as host:
         for each in new, host:
             each.driver.learn(heard)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(120):
             with pytest.raises(NotRisingError):
                 await new.publish(STREAM, root / "trainer" / "0", version=2)
             assert await published(new, root, 2) == 3
