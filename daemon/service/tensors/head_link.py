@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -30,6 +31,7 @@ NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
 """Stands for the head's part, of which the ranks do not know."""
 
 _POLL_S: Final = 0.02
+_SUSPECT_MS: Final = 8000  # the first keepalive probe has had 3 s for its answer
 
 
 class Enter(messages.Message, frozen=True):
@@ -90,6 +92,12 @@ class HeadLink:
         """Send a message and return its answer."""
         self.send(message)
         return await self.receive(kind)
+
+    def suspect(self) -> None:
+        """Break sooner if the other machine is silent."""
+        if not self._writer.is_closing() and (connection := self._writer.get_extra_info("socket")):
+            with contextlib.suppress(OSError):  # it has closed, which the next read reports
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SUSPECT_MS)
 
     def close(self) -> None:
         """Close the connection after the last message."""

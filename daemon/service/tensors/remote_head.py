@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,6 +28,7 @@ _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
 _ANSWER_S: Final = 30.0
 _PROBE_S: Final = 4.0
+_TERM_POLL_S: Final = 1.0
 _REMEMBERED_JOBS: Final = 1000
 
 
@@ -140,7 +141,7 @@ class RemoteHead:
     async def _connected(self, job: str) -> AsyncIterator[tuple[HeadLink, Entered]]:
         name = self._right.job or (f"{job}@{short(self._driver.node)}" if job.startswith(PROCESS) else job)
         try:
-            with contextlib.closing(await self._dial()) as link:
+            with contextlib.closing(await self._dial()) as link, self._watching(link):
                 try:
                     async with asyncio.timeout(_ANSWER_S):
                         entered = await link.call(Enter(self.stream, name, self._numbers.get(name, 0)), Entered)
@@ -152,10 +153,31 @@ class RemoteHead:
             self._entered = None  # so that a trainer with `retry_s` waits for the head when it connects again
             raise
 
+    @contextlib.contextmanager
+    def _watching(self, link: HeadLink) -> Iterator[None]:
+        """Suspect a link once a new head is known. It is not closed, because it may lead to that one."""
+
+        def look() -> None:
+            nonlocal timer
+            if self._known_term() == term:
+                timer = loop.call_later(_TERM_POLL_S, look)
+            else:
+                link.suspect()
+
+        loop, term = asyncio.get_running_loop(), self._known_term()
+        timer = loop.call_later(_TERM_POLL_S, look)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def _known_term(self) -> int:
+        record = self._gossip.nodes.get(self._right.head)
+        return record.term if record else self._term
+
     def _note_term(self) -> bool:
         """Return whether the head was replaced since the last call."""
-        record = self._gossip.nodes.get(self._right.head)
-        before, self._term = self._term, record.term if record else self._term
+        before, self._term = self._term, self._known_term()
         return self._term != before
 
     def _remember(self, name: str, number: int) -> None:

@@ -30,7 +30,9 @@ def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     heads, old = begin(s), s.head
     heads.lose_during(heads.hooks.begin, Loss.CUT_OFF, Moment.SIGNATURE)
     replace(s, heads)
+    began_s = s.world.scheduler.now_s
     assert heads.finish() == 3
+    assert s.world.scheduler.now_s - began_s < 18  # nobody waits 20 s for a dead connection
     heads.check_first_step(3)
     assert "mirror.fence" in str(old.wait(heads.publish_on(old), 30).error)
     daemon = old.process("daemon")
