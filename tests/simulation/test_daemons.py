@@ -12,6 +12,7 @@ pytestmark = pytest.mark.timeout(900)
 SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 """Cheap seeds that do the most together. If they miss a part of `EXPECTED`, add a seed whose trace has it."""
 MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110)
+FAILOVER_SEEDS = (118, 197, 208, 304, 385)
 EXPECTED = {
     "trainer: one process on the head",
     "trainer: sharded with a rank on the head",
@@ -67,6 +68,20 @@ def test_the_quick_seeds_break_no_rule_and_do_all_that_they_should(quick):
 def test_more_seeds_break_no_rule(tmp_path):
     _, counts = simulate(tmp_path, *MORE_SEEDS)
     assert counts["checked: publishing works, and all hosts follow"] >= len(MORE_SEEDS)
+
+
+@pytest.mark.extended
+def test_runs_outlive_their_heads(tmp_path):
+    _, counts = simulate(tmp_path, *FAILOVER_SEEDS)
+    assert counts["checked: the run outlives its head"] == len(FAILOVER_SEEDS)
+    assert counts.keys() >= {
+        "the head is struck at a store request",
+        "the store is down",
+        "two replacements",
+        "publish on an old head",
+        "a new trainer node joins a head that was restored without a mirror",
+        "checked: a new head's first step is small and on time",
+    }
 
 
 def test_a_seed_gives_the_same_trace_in_another_process_and_after_another_seed(tmp_path, quick):
