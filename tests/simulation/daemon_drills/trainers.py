@@ -76,3 +76,28 @@ def steps_outlast_their_trainer_on_the_head_or_are_skipped(s):
     s.expect(host, s.publish(), 5)
     s.trainer.end_job()
     assert s.counts["train exits with 0"]
+
+
+@drill(kind=Kind.TOKEN)
+def a_rollback_passes_over_a_version_that_died_with_its_trainer(s):
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish()
+    host = s.host()
+    s.expect(host, s.publish(), 3)
+    s.cut_power(host)
+    s.publish(share=3)  # too large for the head to keep
+    s.lose(node)
+    s.fleet.heal()
+    s.sleep(8)
+    assert (result := s.roll_back(1)).ratio > 8
+    s.expect(host, result.version, 5)
+
+
+@drill(kind=Kind.TOKEN)
+def a_trainer_node_with_a_full_disk_keeps_its_only_parts(s):
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish(3)
+    fill_disk(node)
+    assert not s.try_to_publish(0.3)
+    s.cut_power(node)
+    experiments.check_promise(s.fleet, s.trainer)
