@@ -63,7 +63,7 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.NOT_RUNNING: "no daemon answers on this home, or the head cannot be reached",
     Exit.IN_USE: "another daemon runs on this home, or a port or socket is taken",
     Exit.NOT_FOUND: "no such stream, version or file",
-    Exit.REFUSED: "not allowed: token expired, used or foreign, no permission, or leaving would lose a key or version",
+    Exit.REFUSED: "not allowed: unusable token, no permission, a replaced head, or leaving would lose a key or version",
     Exit.CONFLICT: "the version number is not higher than the latest, or another publish is in progress",
     Exit.TIMEOUT: "timed out",
     Exit.DAMAGED: "a slot has damaged blocks that are not repaired yet",
