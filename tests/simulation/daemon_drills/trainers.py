@@ -89,7 +89,8 @@ def a_rollback_passes_over_a_version_that_died_with_its_trainer(s):
     s.lose(node)
     s.fleet.heal()
     s.sleep(8)
-    assert (result := s.roll_back(1)).ratio > 8
+    result = s.roll_back(1)
+    assert result.ratio > 8
     s.expect(host, result.version, 5)
 
 
