@@ -62,6 +62,7 @@ class MirrorObjects(UserDict[str, bytes]):
         self.data[path] = data
         if records := [each for each in self.records if list_path(each) == path]:
             self._listed = []
+            self.records.sort(key=records.__contains__)  # a restored head may have drawn a second prefix
             for record in records:
                 with contextlib.suppress(ProtocolError):
                     self._listed = stored.patches_in(open_list(data, record))
