@@ -40,6 +40,7 @@ _HOOK_RETRY_S: Final = 1800.0
 _REMIND_S: Final = 60.0
 _POLL_S: Final = 10.0
 
+_OVERDUE: Final[dict[str, dict[tuple[str, int], int]]] = {}
 _REACHED: Final[set[str]] = set()
 """The addresses at which a daemon has answered this process. A program may make a new `Publisher` at each step."""
 _log: Final = logging.getLogger("patchswarm")
@@ -113,7 +114,6 @@ class Patience:
     Attributes:
         awaits_copy: Whether a publish on the head lasts until another machine has the version.
         failures: How many calls have failed in an outage.
-        overdue: The last version for whose copy a publish has waited in vain. Hosts that lack it are not awaited again.
     """
 
     def __init__(self, client: Client, retry_s: float | None = None) -> None:
@@ -122,7 +122,14 @@ class Patience:
         self.limit_s = seconds_in(RETRY_S, 0.0) if retry_s is None else retry_s
         self.awaits_copy = False
         self.failures = 0
-        self.overdue = 0
+
+    @property
+    def overdue(self) -> dict[tuple[str, int], int]:
+        """By stream and epoch, the last version whose copy was awaited in vain. Hosts that lack it are not awaited.
+
+        The process shares it, because some hooks make a publisher for each step.
+        """
+        return _OVERDUE.setdefault(self._address, {})
 
     def use_hook_default(self) -> None:
         """Wait for `outage_limit_s` unless `retry_s` was given, and note whether a daemon answers now."""

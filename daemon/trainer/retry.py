@@ -140,7 +140,7 @@ class Attempts:
                 _log.warning("waiting up to %g s for %s to reach a host, so that it can outlive the head", COPY_S, name)
             waited_s += took_s
         _log.warning("%s has reached no host within %g s: going on without a copy", name, COPY_S)
-        patience.overdue = result.version
+        patience.overdue[self._stream, result.epoch] = result.version
         return False
 
     def _fate(self, result: PublishResult) -> Literal["settled", "spreading", "missing"]:
@@ -174,7 +174,7 @@ class Attempts:
                 if is_missing:
                     return "missing"
                 healthy = (max(each.committed or 0, each.serving or 0) for each in hosts if not each.problem)
-                if max(healthy, default=-1) >= self._patience.overdue:
+                if max(healthy, default=-1) >= self._patience.overdue.get((self._stream, result.epoch), 0):
                     return "settled" if self._reaches_a_host(version) else "spreading"
         return "settled"
 

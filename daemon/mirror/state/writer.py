@@ -23,7 +23,7 @@ from ....storage.catalog.database import Catalog
 from ....storage.errors import StorageError
 from ...config.home import Home
 from ...config.mirror_url import is_writable
-from ...errors import DaemonError
+from ...errors import DaemonError, Exit
 from ...errors.bucket import BucketError, TooLongError
 from ...net.driver import SwarmDriver
 from ...net.node_record import VOUCHES
@@ -50,6 +50,7 @@ _DELETE_S: Final = 2.0  # the next change waits meanwhile
 
 class _DamagedError(BucketError):
     remedy = "delete it to go on with the backup's tokens and rights"
+    exit = Exit.BAD_INPUT
 
 
 def connect_barrier(driver: SwarmDriver, is_mirrored: Callable[[], bool]) -> None:

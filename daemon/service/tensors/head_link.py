@@ -31,6 +31,7 @@ NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
 """Stands for the head's part, of which the ranks do not know."""
 
 _POLL_S: Final = 0.02
+_SILENT_MS: Final = 120_000  # a publish without retries outlasts a shorter partition
 _SUSPECT_MS: Final = 8000  # the first keepalive probe has had 3 s for its answer
 
 
@@ -65,6 +66,7 @@ class HeadLink:
     def __init__(self, streams: Streams) -> None:
         self._reader, self._writer = streams
         keep_alive(self._writer)
+        self._limit_silence(_SILENT_MS)
 
     def send(self, message: messages.Message) -> None:
         """Send a message, unless the other end has gone."""
@@ -95,9 +97,12 @@ class HeadLink:
 
     def suspect(self) -> None:
         """Break sooner if the other machine is silent."""
+        self._limit_silence(_SUSPECT_MS)
+
+    def _limit_silence(self, limit_ms: int) -> None:
         if not self._writer.is_closing() and (connection := self._writer.get_extra_info("socket")):
             with contextlib.suppress(OSError):  # it has closed, which the next read reports
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SUSPECT_MS)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
 
     def close(self) -> None:
         """Close the connection after the last message."""

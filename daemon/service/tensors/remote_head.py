@@ -28,7 +28,7 @@ _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
 _ANSWER_S: Final = 30.0
 _PROBE_S: Final = 4.0
-_TERM_POLL_S: Final = 1.0
+_RECORD_POLL_S: Final = 1.0
 _REMEMBERED_JOBS: Final = 1000
 
 
@@ -155,17 +155,21 @@ class RemoteHead:
 
     @contextlib.contextmanager
     def _watching(self, link: HeadLink) -> Iterator[None]:
-        """Suspect a link once a new head is known. It is not closed, because it may lead to that one."""
+        """Suspect a link once a new daemon of the head is known. It is not closed, because it may lead to that one."""
+
+        def incarnation() -> bytes | None:
+            record = self._gossip.nodes.get(self._right.head)
+            return record.incarnation if record else None
 
         def look() -> None:
             nonlocal timer
-            if self._known_term() == term:
-                timer = loop.call_later(_TERM_POLL_S, look)
+            if incarnation() == first:
+                timer = loop.call_later(_RECORD_POLL_S, look)
             else:
                 link.suspect()
 
-        loop, term = asyncio.get_running_loop(), self._known_term()
-        timer = loop.call_later(_TERM_POLL_S, look)
+        loop, first = asyncio.get_running_loop(), incarnation()
+        timer = loop.call_later(_RECORD_POLL_S, look)
         try:
             yield
         finally:

@@ -147,6 +147,7 @@ def test_join_takes_the_token_where_it_is_safest(run, tmp_path, monkeypatch, how
     else:
         run("join", *tail, env={"PATCHSWARM_JOIN_TOKEN": "the-token"}, **options)
     unset = {"advertise": (), "storage": {}, "local": {}, "addresses": (), "proxy": "", "no_proxy": ()}
+    assert callable(seen[0][1].pop("locate"))
     assert seen == [("the-token", {"site": "b", "listen": "", "streams": None, **unset})]
 
 

@@ -43,7 +43,8 @@ async def test_control_characters_and_markup_are_shown_literally(root):
         for line in ("versions --stream qwen", "peers", "status"):
             assert SHOWN in await output(line)
         head.node.replicas["qwen"].slots.doubts.add((0, 0), (1, 1), TEXT)
-        durability, doubt = [line for line in (await output("status")).splitlines() if line.startswith("qwen:")]
+        lines = (await output("status")).splitlines()
+        durability, doubt = [line for line in lines if line.startswith("qwen:") and "baseline" not in line]
         assert durability.endswith("; version 1 is safe from the loss of all hosts and trainer nodes")
         assert doubt.startswith("qwen: weights of versions up to 1 that were read before")
         assert doubt.endswith(SHOWN)

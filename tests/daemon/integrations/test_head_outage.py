@@ -168,7 +168,7 @@ async def test_only_a_host_that_keeps_up_holds_a_publish(cluster, monkeypatch, c
     await begin(publisher.wait_fleet, until="committed")
     run = peers.run_effect
     peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or run(effect)
-    assert [await cluster.step(publisher) for _ in range(2)] == [2, 3]
+    assert [await cluster.step(each) for each in (publisher, await begin(hooked, cluster.head))] == [2, 3]
     assert re.findall(r"waiting up to 0.1 s for version (\d) of s to reach a host", caplog.text) == ["2"]
 
 

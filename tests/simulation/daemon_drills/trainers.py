@@ -102,3 +102,18 @@ def a_trainer_node_with_a_full_disk_keeps_its_only_parts(s):
     assert not s.try_to_publish(0.3)
     s.cut_power(node)
     experiments.check_promise(s.fleet, s.trainer)
+
+
+@drill(kind=Kind.TOKEN)
+def a_publish_without_retries_outlasts_a_short_partition(s):
+    def cut_once(_):
+        if not s.counts["partition"]:
+            s.world.count("partition", node)
+            s.world.network.isolated = [node.host]
+            s.world.scheduler.call_later(35, s.isolate)
+
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish()
+    with s.watching(node, cut_once, ("create",)):
+        assert s.publish() == 2
+    assert s.world.scheduler.now_s > 35
