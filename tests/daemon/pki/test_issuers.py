@@ -137,7 +137,7 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
 
 
 async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, root, monkeypatch):
-    monkeypatch.setattr(topology.Topology, "wanted", lambda _: set())
+    monkeypatch.setattr(topology.Topology, "wanted", lambda _, **__: set())
     monkeypatch.setattr(renewal, "ASK_EVERY_S", 0.2)
     async with member_of(head, root, "relay", listen=f"127.0.0.1:{free_port()}") as relay:
         monkeypatch.setattr(relay, "identity", head.identity)  # the CA signs for `far`, whose only seed is the relay

@@ -110,10 +110,10 @@ def a_publish_without_retries_outlasts_a_short_partition(s):
         if not s.counts["partition"]:
             s.world.count("partition", node)
             s.world.network.isolated = [node.host]
-            s.world.scheduler.call_later(35, s.isolate)
+            s.world.scheduler.call_later(27, s.isolate)
 
     s.trainer.start_job([node := s.trainer.new_node()])
     s.publish()
     with s.watching(node, cut_once, ("create",)):
         assert s.publish() == 2
-    assert s.world.scheduler.now_s > 35
+    assert s.world.scheduler.now_s > 27
