@@ -101,7 +101,7 @@ class Bucket:
     def _require_directory(self) -> Path:
         """Refuse a missing directory. obstore would create it, and fill the disk below a missing mount."""
         if not (root := Path(unquote(urlsplit(self.url).path))).is_dir():
-            raise BucketError(f"{self.url}: no such directory", remedy="make it, or mount it")
+            raise BucketError(f"{self.url}: no such directory", remedy="mount it, or make it if the mirror is new")
         return root
 
     async def check(self) -> None:

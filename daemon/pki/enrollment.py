@@ -61,6 +61,7 @@ from .issuers import ClusterView
 from .known_peers import Locate, give_addresses, given_addresses, locator_of, store_locators, store_peers
 from .publish_right import PublishRight
 from .stored import read_gossip
+from .term import refuse_if_replaced
 
 EXCHANGE_TIMEOUT_S: Final = 10.0
 """Longest that either side waits for the other to finish the exchange."""
@@ -164,6 +165,7 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
 
     The nodes that join with it may publish the stream `publish` through this one.
     """
+    refuse_if_replaced(home.root)
     if publish:
         record, key = read_gossip(own, home).streams.get(publish), own.publisher_key
         if key is None or (record and record.publisher != key.public_key().public_bytes_raw()):

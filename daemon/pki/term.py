@@ -59,6 +59,12 @@ def stored_term(home: Path) -> TermFile:
         raise HomeError(f"{home / TERM}: {error}", remedy="restore a backup into an empty home") from None
 
 
+def refuse_if_replaced(home: Path) -> None:
+    """Raise ReplacedError if a change to this home would reach nobody."""
+    if stored_term(home).replaced_by:
+        raise Term(home).error()
+
+
 def began(term: int) -> str:
     """Return the time at which a term began, for messages."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(term // 10**6))

@@ -188,8 +188,9 @@ def mirror_change(home: Home) -> None:
     from ...client.errors import LocalError, UnavailableError
     from ...config.schema import Config
     from ...pki.identity import PUBLISHER_KEY
-    from ...pki.term import stored_term
+    from ...pki.term import refuse_if_replaced, stored_term
 
+    refuse_if_replaced(home.root)
     config = Config.load(home)
     if not (config.mirror.url and (home.keys / PUBLISHER_KEY).exists()):
         return

@@ -20,6 +20,8 @@ class Progress(msgspec.Struct, frozen=True):
     """From a restore until the mirror has been read, the IDs of the invites that may be out of date."""
     kept: frozenset[str] = frozenset()
     """The settings that commands have changed during that time."""
+    found_none: bool = False
+    """The mirror had no state then. It may yet appear, as when its directory is mounted late."""
 
     @classmethod
     def of(cls, catalog: Catalog) -> Progress:

@@ -26,7 +26,7 @@ from ...config.mirror_url import is_writable
 from ...errors import DaemonError, Exit
 from ...errors.bucket import BucketError, TooLongError
 from ...net.driver import SwarmDriver
-from ...net.node_record import VOUCHES
+from ...net.node_record import GRANTS, VOUCHES
 from ...pki import invites
 from ...pki.identity import Identity
 from ...pki.state_barrier import WAIT_S
@@ -154,30 +154,44 @@ class StateWriter:
             found = None
         if found:
             self._see(found[0])
-            async with barrier.lock:
-                try:
-                    await finish(asyncio.to_thread(merge, self._home, catalog, *found))
-                finally:  # a merge that is cancelled still completes
-                    driver.learn((ObjectKind.REVOCATION, each) for each in found[1].revocations)
-                    driver.learn((ObjectKind.STREAM, each) for each in found[1].deletions)
-                    for reload in barrier.reloads:
-                        reload()
+            await self._merge(*found)
         if barrier.backup_invites is not None:
-            if cause := await self._why_in_doubt():
+            if not (stamps := stamps_of(await self._bucket.sizes(folder_of(self._own.node_id)))):
+                _log.warning("the mirror has no state, so only the backup's tokens count", url=self._bucket.url)
+            if cause := await self._why_in_doubt(stamps):
                 barrier.doubt = (
                     f"tokens or rights that were withdrawn after the backup may be valid again, because {cause}: "
                     "check 'patchswarm invite --list', 'control list' and 'vouch list', and then restart the daemon"
                 )
                 _log.error("the head's state may be out of date", reason=barrier.doubt)
             async with barrier.lock:
-                await finish(asyncio.to_thread(Progress(Progress.of(catalog).stamp).store, catalog))
+                progress = Progress(Progress.of(catalog).stamp, found_none=not stamps)
+                await finish(asyncio.to_thread(progress.store, catalog))
         self._has_read, barrier.backup_invites = True, None
         barrier.advance()
 
-    async def _why_in_doubt(self) -> str:
+    async def _merge(self, stamp: Stamp, state: State) -> None:
+        async with self._barrier.lock:
+            try:
+                await finish(asyncio.to_thread(merge, self._home, self._catalog, stamp, state))
+            finally:  # a merge that is cancelled still completes
+                self._driver.learn((ObjectKind.REVOCATION, each) for each in state.revocations)
+                self._driver.learn((ObjectKind.STREAM, each) for each in state.deletions)
+                for reload in self._barrier.reloads:
+                    reload()
+
+    async def _awaits_predecessor(self, stamps: list[Stamp]) -> bool:
+        """Merge an earlier head's state that has appeared since the restore. Return whether one may still appear."""
+        progress, earlier = Progress.of(self._catalog), [each for each in stamps if each[0] < self._driver.term.number]
+        if progress.found_none and earlier:
+            state = await _read(self._bucket, self._own, max(earlier))
+            own = {key: value for key in (GRANTS, VOUCHES) if (value := self._catalog.get(key))}
+            await self._merge(progress.stamp, replace(state, settings=state.settings | own))
+        return progress.found_none and not earlier
+
+    async def _why_in_doubt(self, stamps: list[Stamp]) -> str:
         """Say why a restored head may allow more than its predecessor did, or return ""."""
         own, progress = self._own, Progress.of(self._catalog)
-        stamps = stamps_of(await self._bucket.sizes(folder_of(own.node_id)))
         if stamps and stamps[-1] >= progress.stamp:
             return "rights were changed before the mirror was read" if progress.kept else ""
         if not any(progress.stamp) and not await self._bucket.sizes(recovery_folder(own.ca_public_key)):
@@ -206,6 +220,7 @@ class StateWriter:
         if driver.renewal.is_copied:
             raise BucketError("another daemon runs with the keys of this node", remedy="")
         others = stamps_of(await self._bucket.sizes(folder_of(own.node_id)))
+        found_none = await self._awaits_predecessor(others)
         term, serial = Progress.of(self._catalog).stamp
         for other in (each for each in others if each > (term, serial)):
             with contextlib.suppress(_DamagedError):
@@ -214,7 +229,7 @@ class StateWriter:
                 term, serial = other
         stamp = max(term, driver.term.number), serial + 1
         # Stored first, so that a state with a later stamp than a backup's is also younger than that backup.
-        await finish(asyncio.to_thread(Progress(stamp).store, self._catalog))
+        await finish(asyncio.to_thread(Progress(stamp, found_none=found_none).store, self._catalog))
         state = await self._collect()
         path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal, pack(state), stamp, own.node_key)
         await self._bucket.put(path, sealed)

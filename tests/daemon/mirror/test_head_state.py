@@ -35,7 +35,7 @@ from patchswarm.daemon.pki import enrollment, invites, state_barrier
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.pki.stored import open_catalog
-from patchswarm.daemon.pki.term import ReplacedError
+from patchswarm.daemon.pki.term import ReplacedError, Term
 from patchswarm.daemon.service.tensors.head_link import Enter
 from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.wire.enrollment import decode_token
@@ -303,6 +303,27 @@ async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, ro
         monkeypatch.setattr(Bucket, "put", full)
         await mirror.remove(pin)
         await until(lambda: list(stray.parent.iterdir()) == [stray])
+
+
+async def test_a_mirror_that_is_mounted_late_still_gives_its_tokens_and_pins(heads, root):
+    old, earlier, folder = heads.home, heads.invite(), heads.place.folder
+    async with heads.running() as head:
+        await head.node.service.history.pin(STREAM, await published(head, root, 0))
+    real = folder.rename(root / "real")
+    folder.mkdir()
+    async with heads.restore().running() as head:
+        later = heads.invite()
+        await head.driver.state_barrier.save()
+    folder.rename(root / "empty")
+    real.rename(folder)
+    async with heads.running() as head:
+        await until(lambda: head.node._mirroring.pins.of(STREAM))
+        assert await heads.join(earlier) != await heads.join(later)
+    Term(old.root).see(head.driver.term.number)
+    heads.home = old
+    for command in (heads.invite, lambda: mirror_change(old)):
+        with pytest.raises(ReplacedError):
+            command()
 
 
 async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_again(heads, root):
