@@ -81,7 +81,7 @@ class StateBarrier:
         """Enclose a change between `read` and `save`. `setting` is its key in the catalog, if a merge replaces that."""
         await self.read()
         async with self.lock:
-            if setting and self.backup_invites is not None:
+            if setting:
                 await self.keep(setting)
         yield
         await self.save()

@@ -26,7 +26,7 @@ from ...config.mirror_url import is_writable
 from ...errors import DaemonError, Exit
 from ...errors.bucket import BucketError, TooLongError
 from ...net.driver import SwarmDriver
-from ...net.node_record import GRANTS, VOUCHES
+from ...net.node_record import VOUCHES
 from ...pki import invites
 from ...pki.identity import Identity
 from ...pki.state_barrier import WAIT_S
@@ -59,7 +59,8 @@ def connect_barrier(driver: SwarmDriver, is_mirrored: Callable[[], bool]) -> Non
 
     async def keep(setting: str) -> None:
         progress = Progress.of(catalog)
-        await finish(asyncio.to_thread(replace(progress, kept=progress.kept | {setting}).store, catalog))
+        if progress.backup_invites is not None or progress.found_none:
+            await finish(asyncio.to_thread(replace(progress, kept=progress.kept | {setting}).store, catalog))
 
     barrier.backup_invites = Progress.of(catalog).backup_invites
     barrier.is_mirrored, barrier.keep = is_mirrored, keep
@@ -165,7 +166,7 @@ class StateWriter:
                 )
                 _log.error("the head's state may be out of date", reason=barrier.doubt)
             async with barrier.lock:
-                progress = Progress(Progress.of(catalog).stamp, found_none=not stamps)
+                progress = replace(Progress.of(catalog), backup_invites=None, found_none=not stamps)
                 await finish(asyncio.to_thread(progress.store, catalog))
         self._has_read, barrier.backup_invites = True, None
         barrier.advance()
@@ -182,11 +183,11 @@ class StateWriter:
 
     async def _awaits_predecessor(self, stamps: list[Stamp]) -> bool:
         """Merge an earlier head's state that has appeared since the restore. Return whether one may still appear."""
-        progress, earlier = Progress.of(self._catalog), [each for each in stamps if each[0] < self._driver.term.number]
+        progress, term = Progress.of(self._catalog), self._driver.term.number
+        # Without a term, only the serial tells another head's state from this one's.
+        earlier = [each for each in stamps if each[0] < term or (not each[0] and each != progress.stamp)]
         if progress.found_none and earlier:
-            state = await _read(self._bucket, self._own, max(earlier))
-            own = {key: value for key in (GRANTS, VOUCHES) if (value := self._catalog.get(key))}
-            await self._merge(progress.stamp, replace(state, settings=state.settings | own))
+            await self._merge(progress.stamp, await _read(self._bucket, self._own, max(earlier)))
         return progress.found_none and not earlier
 
     async def _why_in_doubt(self, stamps: list[Stamp]) -> str:
@@ -229,7 +230,9 @@ class StateWriter:
                 term, serial = other
         stamp = max(term, driver.term.number), serial + 1
         # Stored first, so that a state with a later stamp than a backup's is also younger than that backup.
-        await finish(asyncio.to_thread(Progress(stamp, found_none=found_none).store, self._catalog))
+        async with self._barrier.lock:
+            kept = Progress.of(self._catalog).kept if found_none else frozenset()
+            await finish(asyncio.to_thread(Progress(stamp, kept=kept, found_none=found_none).store, self._catalog))
         state = await self._collect()
         path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal, pack(state), stamp, own.node_key)
         await self._bucket.put(path, sealed)

@@ -81,8 +81,8 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
     hosts = "a vLLM host" if trainer.outages else "two vLLM hosts"
     print(f"starting a head node, a router and {hosts}; logs are in {root}", flush=True)
     with (run_replaceable_cluster if trainer.outages else run_cluster)(root, trainer.engine_arguments) as cluster:
-        for name in [name for name in os.environ if name.startswith("PATCHSWARM_")]:
-            del os.environ[name]
+        for variable in [variable for variable in os.environ if variable.startswith("PATCHSWARM_")]:
+            del os.environ[variable]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)
         run = getattr(importlib.import_module(f".{module}", __package__), name)(cluster, model, steps, root / "output")
         run.train()

@@ -308,10 +308,15 @@ async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, ro
 async def test_a_mirror_that_is_mounted_late_still_gives_its_tokens_and_pins(heads, root):
     old, earlier, folder = heads.home, heads.invite(), heads.place.folder
     async with heads.running() as head:
+        await head.node.service.hosts.set_witness(head.driver.node.hex(), granted=True)
+        heads.back_up()
+        await head.node.service.hosts.set_witness(head.driver.node.hex(), granted=False)
+        withdrawn = head.catalog.get(writer.VOUCHES)
         await head.node.service.history.pin(STREAM, await published(head, root, 0))
     real = folder.rename(root / "real")
     folder.mkdir()
     async with heads.restore().running() as head:
+        assert head.catalog.get(writer.VOUCHES) != withdrawn
         later = heads.invite()
         await head.driver.state_barrier.save()
     folder.rename(root / "empty")
@@ -319,6 +324,7 @@ async def test_a_mirror_that_is_mounted_late_still_gives_its_tokens_and_pins(hea
     async with heads.running() as head:
         await until(lambda: head.node._mirroring.pins.of(STREAM))
         assert await heads.join(earlier) != await heads.join(later)
+        assert head.catalog.get(writer.VOUCHES) == withdrawn
     Term(old.root).see(head.driver.term.number)
     heads.home = old
     for command in (heads.invite, lambda: mirror_change(old)):
