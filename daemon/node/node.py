@@ -15,7 +15,6 @@ from typing import Final
 
 import structlog
 
-from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
 from ...protocol.gossip.window import Order
@@ -553,8 +552,8 @@ class Node:
             return
         try:
             replica = self.replica(stream)
-            if not (replica.on_demand or self.publisher.owns(stream)):  # a sharded stream's head has no copy
-                replica.slots.is_only_copy = replica.slots.is_only_copy or is_sharded(self.driver.swarm.gossip, stream)
+            replica.is_on_head = self.publisher.owns(stream)
+            replica.sync_if_sharded()
             replica.head_moved()
         except (StorageError, OSError) as error:  # its folder is not ours, or of a later format: others go on
             self.unusable[stream] = str(error)

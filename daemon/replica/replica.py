@@ -33,6 +33,7 @@ from typing import Final
 import structlog
 
 from ...protocol.bitmap import iterate
+from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.errors import BaseMismatchError, ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.manifest import Transition
@@ -108,6 +109,7 @@ class Replica:
         self.repair_with: Callable[[Mapping[int, bytes]], Awaitable[object]] | None = None
         """Has the scrubber check and repair the slots now, with some blocks that are at hand. Hold no lock."""
         self._driver = driver
+        self.is_on_head = False
         self._loop = asyncio.get_running_loop()
         self._chunks_stored = 0
 
@@ -338,8 +340,14 @@ class Replica:
         self.versions.committed(slot)
         self.rebuilds.built()
 
+    def sync_if_sharded(self) -> None:
+        """Have a host sync its slots from now on if the stream is sharded, because the head then has no copy."""
+        if not (self.on_demand or self.is_on_head or self.slots.is_only_copy):
+            self.slots.is_only_copy = is_sharded(self._driver.swarm.gossip, self.stream)
+
     async def sync_metadata(self, manifest: bytes) -> None:
         """Sync what verifies a version after a power cut, if its slot will be synced."""
+        self.sync_if_sharded()  # after a rollback, only earlier records tell, and those may have arrived later
         if self.on_demand or self.slots.is_only_copy:
             patches = self._driver.swarm.gossip.patches_to(self.stream, manifest)
             names = {name for patch in patches for part in patch.parts for ref in part.blobs for name, _ in ref.chunks}

@@ -57,6 +57,9 @@ def check_progress(fleet: Fleet, trainer: Trainer) -> None:
         fleet.world.scheduler.sleep(pause_s)
         if trainer.prepare() and trainer.publish():
             break
+        has_losses = any(fleet.world.outcome.counts[each] for each in ("host is lost", "trainer is lost"))
+        if pause_s and has_losses and not fleet.world.scenario.has_mirror and (fleet.head.home / "restored").exists():
+            fleet.require(fleet.head, "publisher", "confirm")  # it waits for a node that never returns
     else:
         fleet.world.fail("progress", f"publishing still fails: {trainer.failure}")
     for host in hosts:
