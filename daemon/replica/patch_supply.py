@@ -65,7 +65,7 @@ class PatchSupply:
             return len(lacking) + sum(state.missing_bytes() for state in states if state.attempt in lacking)
 
         try:
-            await self._until_none(left, "patches")
+            await self._until_none(left, "patches", patches)
         finally:
             if added:
                 self._driver.want_patches(self._stream, (), added)
@@ -88,7 +88,7 @@ class PatchSupply:
 
         try:
             while (patch := driver.view.transition_to(stream, manifest)) is None:
-                await self._until_none(left, "metadata")
+                await self._until_none(left, "metadata", list(driver.swarm.gossip.patches_to(stream, manifest)))
                 await asyncio.sleep(0)
         finally:
             if added and following is not None:
@@ -105,13 +105,14 @@ class PatchSupply:
         known = self._driver.swarm.downloader.inventory.patches
         return [known[patch.attempt] for patch in patches if patch.attempt in known]
 
-    async def _until_none(self, left: Callable[[], int], what: str) -> None:
+    async def _until_none(self, left: Callable[[], int], what: str, patches: Sequence[Transition]) -> None:
         last, progress_s, asking_s = 0, 0.0, 0.0
         while count := left():
             now_s = time.monotonic()
             if count != last:
                 last, progress_s, asking_s = count, now_s, now_s
-            if self._driver.swarm.downloader.planner.mirrored.get(self._stream) or any(
+            mirrored = self._driver.swarm.downloader.planner.mirrored.get(self._stream, ())
+            if any(each.attempt in mirrored for each in patches) or any(
                 peer.requests for peer in self._driver.swarm.connected()
             ):
                 asking_s = now_s
