@@ -6,6 +6,7 @@ import contextlib
 import logging
 import math
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -132,10 +133,15 @@ class Patience:
         return _OVERDUE.setdefault(self._address, {})
 
     def use_hook_default(self) -> None:
-        """Wait for `outage_limit_s` unless `retry_s` was given, and note whether a daemon answers now."""
+        """Wait for `outage_limit_s` unless `retry_s` was given, and note whether a daemon listens now."""
         if not self.is_given:
             self.limit_s = self.limit_s or outage_limit_s()
-            if self._address not in _REACHED:
+            if self.client.socket:  # a request would hold up a hook's constructor while the daemon is busy
+                with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+                    probe.settimeout(PAUSE_S)
+                    probe.connect(str(self.client.socket))
+                    _REACHED.add(self._address)
+            elif self._address not in _REACHED:
                 self.answers()
 
     def outage(self) -> Outage:

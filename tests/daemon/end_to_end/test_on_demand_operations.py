@@ -6,7 +6,7 @@ import pytest
 from daemon.conftest import WAIT_S
 from daemon.end_to_end.test_on_demand_host import Run, add_host, configure, until
 from daemon.mirror.test_end_to_end import said, set_mirror
-from local_fleet import CommandError, free_port
+from local_fleet import CommandError
 from support.checkpoints import files_of, model, write
 
 
@@ -52,7 +52,7 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     configure(host, rebuild="on_demand", slots=1, retain_versions=1)
     edit(host, f'listen = "{host.address}"', 'listen = ""')
     head.stop()
-    edit(head, head.address, f"127.0.0.1:{free_port()}")  # where the host cannot find it
+    edit(head, f'listen = "{head.address}"', 'listen = ""')
     head.start()
     until(lambda: said(head, "mirrored")[-1]["version"] == 2)
     host.start()

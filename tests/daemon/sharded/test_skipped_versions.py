@@ -14,6 +14,8 @@ from support.socket_ranks import SIZE, Ranks, lose_step, save_step, steps
 from patchswarm import apply_delta
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.replica.bootstrap import LOOK_S, STRANDED_POLLS
+from patchswarm.daemon.trainer.transport.channel import Channel
+from patchswarm.daemon.trainer.transport.messages import NO_JOB, Keep, Kept
 
 
 def received_bytes(node):
@@ -41,6 +43,8 @@ def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fl
         path.unlink()
     host.start()
     assert lose_step(survivor, killed, data[2]) == 2
+    with Channel(survivor.client.socket, "s", WAIT_S, job=NO_JOB) as channel:  # or the metadata dies with the head
+        assert channel.call(Keep(bytes.fromhex(head.client.status("s").head.manifest), 30), Kept).is_kept
 
     head.kill()
     killed.start()
