@@ -47,7 +47,7 @@ class History:
         gossip: Gossip,
         builder: CheckoutBuilder,
         pins: PinStore,
-        catch_up: Callable[[], Awaitable[None]] | None = None,
+        catch_up: Callable[[], Awaitable[object]] | None = None,
         publishing: tuple[PublishContext, Publisher] | None = None,
         mirror: PinMirror | None = None,
     ) -> None:

@@ -156,6 +156,7 @@ class RemoteHead:
     @contextlib.contextmanager
     def _watching(self, link: HeadLink) -> Iterator[None]:
         """Suspect a link once a new daemon of the head is known. It is not closed, because it may lead to that one."""
+        timer: asyncio.TimerHandle
 
         def incarnation() -> bytes | None:
             record = self._gossip.nodes.get(self._right.head)

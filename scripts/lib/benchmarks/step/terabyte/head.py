@@ -66,13 +66,13 @@ class SyntheticHead(node.Node):
 
     async def run(self, *arguments: Any, **named: Any) -> None:
         """Serve until cancelled."""
-        async with await asyncio.start_unix_server(self._serve, self._chunks.with_name(SOCKET), limit=1 << 24):
+        async with await asyncio.start_unix_server(self._serve_trainer, self._chunks.with_name(SOCKET), limit=1 << 24):
             await super().run(*arguments, **named)
 
     def _resume_role(self, stream: str) -> None:
         """Stay a seeder. A head without a slot would otherwise copy the model from its host."""
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_trainer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             recipe = msgspec.json.decode(await reader.readline(), type=Recipe)
             self.driver.set_seeding(STREAM, seeding=True)
