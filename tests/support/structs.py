@@ -27,6 +27,8 @@ def _values(info: inspect.Type) -> st.SearchStrategy[Any]:
             return st.sampled_from(cls)
         case inspect.BoolType():
             return st.booleans()
+        case inspect.NoneType():
+            return st.none()
         case inspect.IntType(ge=low, le=high):
             return st.integers(-(2**63) if low is None else low, 2**63 - 1 if high is None else high)
         case inspect.StrType(pattern=str() as pattern):
@@ -61,6 +63,8 @@ def _smallest(info: inspect.Type) -> Any:
             return low or 0
         case inspect.BoolType():
             return False
+        case inspect.UnionType(includes_none=True):
+            return None
         case inspect.StrType(pattern=pattern):
             return "a" if pattern else ""
         case inspect.BytesType(min_length=low):
