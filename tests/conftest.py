@@ -12,6 +12,7 @@ import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import settings
 from support import forking, no_sync
+from support.logs import logging_restored
 
 LONG_FIRST = (
     "daemon/sharded/",
@@ -43,7 +44,7 @@ def pytest_addoption(parser):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """Fork the commands and daemons that a test and its fixtures start, and skip their waits for the disk."""
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, logging_restored():
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
         if marker := item.get_closest_marker("preload"):

@@ -1,4 +1,4 @@
-"""Logging is the process's: a test that sets it up gives it back as it was."""
+"""Restore the process's logging after each test, because any command that runs in the process may configure it."""
 
 import contextlib
 import logging

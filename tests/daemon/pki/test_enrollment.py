@@ -15,7 +15,6 @@ import pytest
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, Head, free_port, listening, make_head, make_member
-from support.logs import logging_restored
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -534,11 +533,10 @@ async def test_no_secret_is_logged(head, home, capsys):
     from patchswarm.daemon.telemetry import logs
 
     token = invite(head)
-    with logging_restored():
-        logs.configure("debug", "json")
-        async with serving(head):
-            await enrollment.join(token, home, site="b")
-            await refused(token, Home.at(home.root.parent / "second"))
+    logs.configure("debug", "json")
+    async with serving(head):
+        await enrollment.join(token, home, site="b")
+        await refused(token, Home.at(home.root.parent / "second"))
     written = "".join(capsys.readouterr())
     assert "node enrolled" in written
     assert "join refused" in written

@@ -7,15 +7,8 @@ from pathlib import Path
 
 import pytest
 import structlog
-from support.logs import logging_restored
 
 from patchswarm.daemon.telemetry import logs
-
-
-@pytest.fixture(autouse=True)
-def restored():
-    with logging_restored():
-        yield
 
 
 class Terminal(io.StringIO):
