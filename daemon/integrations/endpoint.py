@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import logging
 import os
+import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypedDict, TypeVar
+from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
@@ -18,13 +21,16 @@ import msgspec
 from ..client.keepalive import CONNECT_S, keep_alive
 from ..errors import Exit, InProcessError
 from ..trainer.outage import Outage, outage_limit_s
+from .settings import global_rank, is_set
 
 T = TypeVar("T")
 
 SESSION_HEADER: Final = "X-Session-Id"
 _PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
+_REQUIRE_ROUTER: Final = "PATCHSWARM_REQUIRE_ROUTER"
 _RETRIED: Final = frozenset({409, 429, 499, 502, 503, 504})
 _RETRY_S: Final = 0.5
+_HANDSHAKE_S: Final = 2.0
 
 
 class RolloutError(InProcessError):
@@ -121,10 +127,9 @@ class Endpoint:
     def of(cls, address: str, token: str | None, ca_file: str | os.PathLike[str] | None, timeout_s: float) -> Endpoint:
         """Accept comma-separated addresses, also without a scheme or with /v1.
 
-        The default token is $PATCHSWARM_GATEWAY_TOKEN.
+        The default token is $PATCHSWARM_GATEWAY_TOKEN. Raises RolloutError for a malformed address.
         """
-        given = (each if "://" in each else f"http://{each}" for each in address.replace(",", " ").split() or [""])
-        urls = tuple(dict.fromkeys(each.rstrip("/").removesuffix("/v1") for each in given))
+        urls = urls_in(address)
         token = os.environ.get("PATCHSWARM_GATEWAY_TOKEN", "") if token is None else token
         outage = Outage(f"the router at {' or '.join(urls)}", outage_limit_s())
         return cls(urls, token.strip(), ca_file, timeout_s, outage)
@@ -133,6 +138,28 @@ class Endpoint:
     def url(self) -> str:
         """The router to try first."""
         return self.answered or self.urls[0]
+
+    def checked(self) -> Endpoint:
+        """Return this endpoint. With $PATCHSWARM_REQUIRE_ROUTER, rank 0 raises RolloutError unless a router answers.
+
+        Call it only where a job starts: a worker cannot tell a wrong address from an outage.
+        """
+        if is_set(_REQUIRE_ROUTER) and global_rank() == 0:
+            self.answered = run_blocking(self._first_to_answer())
+        return self
+
+    async def _first_to_answer(self) -> str:
+        """Any status will do, because no host serves before the first publish. /health would wait for one."""
+        failures = []
+        async with self.connect() as connection:
+            for url in self.urls:
+                try:
+                    async with asyncio.timeout(CONNECT_S), connection.session.get(f"{url}/workers"):
+                        return url
+                except (aiohttp.ClientError, TimeoutError) as error:
+                    failures.append(f"{url} ({str(error) or 'timed out'})")
+        remedy = f"check the address and start 'patchswarm route' first, or unset {_REQUIRE_ROUTER} to wait for it"
+        raise RolloutError(f"no router answers at {' or '.join(failures)}", remedy=remedy)
 
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
@@ -144,6 +171,37 @@ class Endpoint:
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         ) as session:
             yield Connection(self, session)
+
+
+def urls_in(addresses: str) -> tuple[str, ...]:
+    """Return the base URLs of comma-separated addresses. Raises RolloutError for a malformed one."""
+    return tuple(dict.fromkeys(map(_url_of, addresses.replace(",", " ").split() or [""])))
+
+
+def _url_of(address: str) -> str:
+    url = address if "://" in address else f"http://{address}"
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        host = (parts.hostname or "").encode("idna").decode()
+        if re.fullmatch(r"[\d.]+", host):
+            ipaddress.ip_address(host)
+        has_host = re.fullmatch(r"[\w.:%-]+", host) and not re.match(r"https?:?/", url.partition("://")[2])
+        if has_host and parts.scheme in {"http", "https"} and parts.port != 0 and not parts.netloc.endswith(":"):
+            return url.rstrip("/").removesuffix("/v1")
+    raise RolloutError(f"{address!r} is not a router's address", remedy="give HOST:PORT, or an http or https URL")
+
+
+async def _refuse_tls_port(url: str) -> None:
+    """Raise RolloutError if an http URL names a TLS port. That hangs up just like a proxy whose router is not up."""
+    parts, trusts_nobody = urlsplit(url), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if parts.scheme == "http":
+        with contextlib.suppress(OSError):
+            try:
+                async with asyncio.timeout(_HANDSHAKE_S):
+                    await asyncio.open_connection(parts.hostname, parts.port or 80, ssl=trusts_nobody)
+            except ssl.SSLCertVerificationError:
+                remedy = "use https for a router with a certificate, and check that this is not a daemon's peer port"
+                raise RolloutError(f"{url} speaks TLS, not plain HTTP", remedy=remedy) from None
 
 
 class _Connector(aiohttp.TCPConnector):
@@ -220,6 +278,8 @@ class Connection:
                     break
                 failure = str(error) or type(error).__name__
                 if not endpoint.answered:
+                    if url not in unreachable:
+                        await _refuse_tls_port(url)
                     failure = f"no router has answered yet, so check the address ({failure})"
                 unreachable.add(url)
             else:

@@ -61,7 +61,7 @@ def train_on_fleet(
         BadInputError: The command line asks for images or LoRA. Errors of rollouts and publishes arrive through Ray.
     """
     publisher = publisher_for(stream)
-    completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s), VllmResponse, model)
+    completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, model)
     utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
     get_strategy, max_length = utils.get_strategy, 0
 

@@ -60,7 +60,7 @@ def settings_of(args: Any = None) -> Settings:
         stream=stream,
         socket=getattr(args, "patchswarm_socket", None),
         staging=Path(staging) if staging else None,
-        register_base=os.environ.get(REGISTER_BASE, "").lower() not in _FALSE if base is None else bool(base),
+        register_base=is_set(REGISTER_BASE) if base is None else bool(base),
     )
 
 
@@ -74,6 +74,11 @@ def publisher_for(stream: str | Publisher | None, *, awaits_copy: bool = False) 
     patience.use_hook_default()
     patience.awaits_copy |= awaits_copy
     return publisher
+
+
+def is_set(variable: str) -> bool:
+    """Return whether an environment variable turns something on."""
+    return os.environ.get(variable, "").lower() not in _FALSE
 
 
 def global_rank() -> int:

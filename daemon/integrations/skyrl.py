@@ -75,7 +75,9 @@ def use_fleet(
     get_trainer, engine = target.get_trainer, target.cfg.generator.inference_engine
     name = engine.served_model_name or (stream if isinstance(stream, str) else stream.stream)
     per_engine = importlib.import_module("skyrl.env_vars").SKYRL_GENERATE_CONCURRENCY_PER_ENGINE
-    completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s), VllmResponse, engine.served_model_name)
+    completer = Completer(
+        Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, engine.served_model_name
+    )
     client = FleetClient(completer, name, target.tokenizer, target.cfg.generator, per_engine * engine.num_engines)
 
     def get_fleet_trainer(*args: Any, **kwargs: Any) -> Any:

@@ -182,7 +182,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._has_published = False
         self._versions: deque[int] = deque(maxlen=args.max_staleness + 1)
         self._counting = threading.RLock()
-        endpoint = Endpoint.of(args.vllm_server_base_url, token, ca_file, args.vllm_server_timeout)
+        endpoint = Endpoint.of(args.vllm_server_base_url, token, ca_file, args.vllm_server_timeout).checked()
         args.vllm_server_base_url = ",".join(endpoint.urls)
         self._fleet = _Fleet(endpoint, min(max_lag, args.max_staleness), served_model)
         patience_of(self.publisher).awaits_copy |= not self._fleet.max_lag

@@ -105,7 +105,7 @@ class FleetRollout:
         if max_lag < 0 or concurrency < 1:
             raise BadInputError(f"{max_lag=}, {concurrency=}: give a max_lag from 0 and a concurrency from 1")
         self.waited_s = 0.0
-        self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s)
+        self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s).checked()
         self._callback = callback
         if not max_lag:  # with a lag, the next step's version replaces one that is lost
             callback._awaits_copy = True  # noqa: SLF001

@@ -32,6 +32,7 @@ from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutpu
 from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_placeholder_token_ids
 
 from ...errors import BadInputError
+from ..endpoint import Endpoint
 from ..host_settings import Expected
 from . import actor
 from .generator import Generator, Policy
@@ -60,7 +61,9 @@ class FleetClient(LLMServerClient):
 
     @functools.cached_property
     def _generator(self) -> Generator:
-        return Generator(*self._arguments)
+        generator = Generator(*self._arguments)
+        generator.endpoint.answered = generator.endpoint.url  # the job's first update has checked the address
+        return generator
 
     @rollout_trace_op  # type: ignore[untyped-decorator]
     async def generate(
@@ -119,6 +122,8 @@ class FleetReplica(RolloutReplica):
         earlier = await self.ledger.begin.remote(step)
         if earlier is None:
             return {}
+        if not earlier:
+            Endpoint.of(self.options.endpoint, None, self.options.ca_file, self.options.timeout_s).checked()
         # Ray ends the workers with the job, so the last publish must not run in the background.
         blocks = self.options.blocking or not earlier or step == self._last_step
         trainer = None if blocks else ray.get_runtime_context().current_actor

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import pickle
 import socket
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -50,6 +52,8 @@ class Router(contextlib.AsyncExitStack):
 
     async def answer(self, request):
         self.transports.append(request.transport)
+        if request.method == "GET":
+            return web.Response(status=503)
         self.seen.append(number := (await request.json())["n"])
         await self.open.wait()
         body = {"n": number, "weight_version_start": 1, "weight_version_end": 1}
@@ -145,6 +149,52 @@ async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answe
     assert "no router has answered yet, so check the address" in caplog.text
     async with router:
         assert await answer == 1
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["", ":81", "a:", "a:0", "a:81OO", "a:65536", "tcp://a:1", "http:/a:1", "http//a", "$A:1", "127.0.1:1", "a:1,[::1"],
+)
+def test_a_malformed_address_fails_before_any_request(address):
+    with pytest.raises(RolloutError, match="is not a router's address"):
+        Endpoint.of(address, "", None, 60)
+
+
+def test_unusual_addresses_are_accepted():
+    urls = "http://[::1]:8100", "https://user:word@a-b.test./fleet", "http://my_router:1", "http://bücher.test"
+    assert Endpoint.of(",".join(urls), "", None, 60).urls == urls
+
+
+@pytest.mark.parametrize("problem", ["SSH-2.0", "speaks TLS"])
+async def test_a_port_with_another_protocol_fails_at_once(problem, tmp_path):
+    async def greet(reader, writer):
+        with contextlib.closing(writer):
+            writer.write(b"SSH-2.0-OpenSSH\r\n\r\n")
+            await reader.read()
+
+    tls = None
+    if "TLS" in problem:
+        command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=router -keyout key -out cert"
+        await asyncio.to_thread(subprocess.run, command.split(), cwd=tmp_path, check=True)
+        (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(tmp_path / "cert", tmp_path / "key")
+    async with await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls), asyncio.timeout(20):
+        with pytest.raises(RolloutError, match=problem):
+            await generate(Endpoint.of(f"127.0.0.1:{port}", "", None, 60), 0)
+
+
+async def test_a_required_router_must_answer_at_the_start_but_later_workers_wait(monkeypatch, caplog):
+    router = Router()
+    routers = partial(Endpoint.of, f"127.0.0.1:{free_port()},{router.url}", "", None, 60)
+    assert not routers().checked().answered
+    monkeypatch.setenv("PATCHSWARM_REQUIRE_ROUTER", "1")
+    with pytest.raises(RolloutError, match=f"no router answers at .* or {router.url}"):
+        routers().checked()
+    async with router:
+        sent = pickle.dumps(await asyncio.to_thread(routers().checked))
+    answers = send([partial(generate, pickle.loads(sent)), partial(generate, routers())])
+    await until(lambda: "waiting up to 60 s" in caplog.text and "no router has answered yet" in caplog.text)
+    async with router:
+        assert await answers == [0, 1]
 
 
 async def test_running_requests_move_to_another_router_once_and_later_ones_stay_there():
