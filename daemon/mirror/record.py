@@ -26,17 +26,20 @@ _SIGNED_KEY: Final = "signed before a restore"
 
 
 def current_record(context: PublishContext, key: Ed25519PrivateKey, stream: str, url: str) -> MirrorRecord:
-    """Return a stream's mirror record, after signing a new one if the epoch, the revocations or the URL have changed.
+    """Return a stream's mirror record, after signing a new one if the epoch, revocations, URL or fence have changed.
 
     A new URL alone keeps the index's key, because an isolated host could not learn another. Raises StorageError.
     """
     gossip, url = context.driver.swarm.gossip, url if len(url.encode()) <= MAX_MIRROR_URL else ""
     known, epoch, revoked = gossip.mirrors.get(stream), gossip.streams[stream].epoch, gossip.members.revoked
+    is_fenced = context.driver.fence.is_on
+    if known and known.is_fenced and not is_fenced and context.driver.swarm.unconfirmed():
+        url, is_fenced = known.url, True  # `restore_evidence` still needs them
     if known is None or known.epoch != epoch or known.serial < revoked:
         place = secrets.token_bytes(16) if known is None else known.place
-        record = _salted(MirrorRecord(stream, epoch, revoked, place, secrets.token_bytes(32), url), b"")
-    elif known.url != url:
-        record = _salted(replace(known, url=url), _digest(known))
+        record = _salted(MirrorRecord(stream, epoch, revoked, place, secrets.token_bytes(32), url, 0, is_fenced), b"")
+    elif (known.url, known.is_fenced) != (url, is_fenced):
+        record = _salted(replace(known, url=url, is_fenced=is_fenced), _digest(known))
     else:
         return known
     if record is not None:  # otherwise the URL travels with the next key

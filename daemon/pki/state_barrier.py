@@ -11,7 +11,11 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
+import structlog
+
 from ..errors import UnreachableError
+
+_log: Final = structlog.get_logger(__name__)
 
 WAIT_S: Final = 4.0
 """An enrollment may wait twice within its own limit of 10 s."""
@@ -85,6 +89,15 @@ class StateBarrier:
                 await self.keep(setting)
         yield
         await self.save()
+
+    def report_doubt(self, cause: str) -> None:
+        """Set `doubt`, unless it has an earlier cause."""
+        if not self.doubt:
+            self.doubt = (
+                f"tokens or rights that were withdrawn after the backup may be valid again, because {cause}: "
+                "check 'patchswarm invite --list', 'control list' and 'vouch list', and then restart the daemon"
+            )
+            _log.error("the head's state may be out of date", reason=self.doubt)
 
     def advance(self, saved: int = 0) -> None:
         """Wake the waiters, because the state was read, or the mirror has the first `saved` changes."""

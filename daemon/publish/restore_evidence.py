@@ -1,9 +1,9 @@
 """Decide when a head that was restored from a backup knows the last version that was signed before.
 
-Every member holds the headers of all streams, so the evidence covers them all. A fenced mirror is proof. Without one,
-the head relies on a *survivor*, which is a daemon that has run ever since it was connected to the lost head. Failing
-that, it relies on an unfenced mirror, or on having heard from every known node. Either way, it first gives the absent
-nodes the time to dial in.
+Every member holds the headers of all streams, so the evidence covers them all. A fenced mirror is proof, unless a peer
+shows that it is out of date. Without one, the head relies on a *survivor*, which is a daemon that has run ever since it
+was connected to the lost head. Failing that, it relies on an unfenced mirror, or on having heard from every known node.
+Either way, it first gives the absent nodes the time to dial in.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ import structlog
 
 from ...protocol.gossip.membership import Member, said_at_s, verify_membership
 from ...protocol.ids import short
-from ...protocol.swarm.holdings import Holdings
-from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord
+from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, Header, NodeRecord
 from ...storage.errors import StorageError
 from ..config.home import RESTORED, write_private
 from ..errors import HomeError
@@ -86,16 +85,16 @@ class RestoreEvidence:
         swarm, gossip, waited_s = self._swarm, self._gossip, time.monotonic() - self._started_s
         is_early, followed = waited_s < restore_guard.WAIT_S, swarm.downloader.planner.following
         self._listen()
+        if url := self._inherit_fence():
+            return f"the head that it replaces has a fence at {url}, so start it with that mirror.url"
         absent = self._absent()
         has_peers = self._has_survivor or (self._has_member and not absent and not self._unknown())
         if (unread := swarm.downloader.mirror_fallback.unread()) and (is_early or not has_peers):
             return f"its mirror may hold later versions ({unread})"
         if any(map(swarm.is_receiving_history, followed)) or (is_early and any(map(gossip.lacks_records, followed))):
             return "it is still receiving records"
-        if self._driver.fence.knows_all:  # the numbers are safe, but a step from the hosts' version is the smallest
-            may_learn = not self._has_survivor and is_early
-            is_behind = may_learn and not all(self._reaches(*each) for each in self._driver.signed_before.items())
-            return "a host may have a version that the mirror lacks" if is_behind else ""
+        if self._driver.fence.knows_all and self._check_claims():
+            return "a host may have a version that the mirror lacks" if is_early and not self._has_survivor else ""
         for beacon, _ in gossip.beacons.values():
             if not self._has_header(beacon):
                 return f"version {beacon.version} of {beacon.stream} exists, but no peer has sent its record"
@@ -108,6 +107,35 @@ class RestoreEvidence:
             return f"its peers have restarted and may lag, and {self._unknown()} of the backup's nodes may be missing"
         names = ", ".join(f"{short(node)} at {each.site}" for node, each in sorted(absent.items())[:_NAMED])
         return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more ({names})"
+
+    def _is_own(self, stream: str) -> bool:
+        record, key = self._gossip.streams.get(stream), self._driver.identity.publisher_key
+        is_live = record is not None and record.epoch > self._gossip.deleted.get(stream, -1)
+        return bool(record and key and is_live and record.publisher == key.public_key().public_bytes_raw())
+
+    def _inherit_fence(self) -> str:
+        """Turn on a fence that is younger than the backup. Return its URL if this head lacks that mirror."""
+        fence = self._driver.fence
+        if fence.is_on or fence.config.fence != "auto":
+            return ""
+        records = (each for each in self._gossip.mirrors.values() if each.is_fenced and self._is_own(each.stream))
+        urls = {each.url or fence.config.url for each in records}  # a very long one does not travel
+        if fence.config.url not in urls:
+            return min(urls, default="")
+        self._driver.term.store(inherits_fence=True)
+        return ""
+
+    def _check_claims(self) -> bool:
+        """Return whether the mirror has a claim for every known version, and report it if not."""
+        driver, gossip = self._driver, self._gossip
+        known: list[Header | Beacon] = [beacon for beacon, _ in gossip.beacons.values()]
+        known += filter(None, map(gossip.head_header, gossip.streams))
+        for each in known:
+            if self._is_own(each.stream) and (each.epoch, each.version) > driver.signed_before.get(each.stream, (0, 0)):
+                cause = f"{driver.fence.config.url} is older than version {each.version} of {each.stream}"
+                driver.state_barrier.report_doubt(cause)
+                return False
+        return True
 
     def _listen(self) -> None:
         """Note the peers that have passed on what they know."""
@@ -160,8 +188,3 @@ class RestoreEvidence:
         latest = self._gossip.head_header(version.stream)
         is_deleted = version.epoch <= self._gossip.deleted.get(version.stream, -1)
         return is_deleted or (latest is not None and (version.epoch, version.version) <= (latest.epoch, latest.version))
-
-    def _reaches(self, stream: str, order: tuple[int, int]) -> bool:
-        """Whether the mirror or a peer has a version's data. A backup has only its records."""
-        is_deleted = order[0] <= self._gossip.deleted.get(stream, -1)
-        return is_deleted or order <= (Holdings.of(self._swarm, stream).newest_order() or (0, -1))

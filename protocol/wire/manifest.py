@@ -396,6 +396,8 @@ class MirrorRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """The head's `mirror.url`, for nodes that have none. It holds no credentials."""
     salt: Counter = 0
     """Gives the record a larger digest than the one that it replaces."""
+    is_fenced: bool = False
+    """Tells a head that is restored from an older backup that its predecessor claims version numbers there."""
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):

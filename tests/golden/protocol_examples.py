@@ -304,6 +304,7 @@ EXAMPLES: dict[str, Example] = {
     "signed-header": signed(HEADER, PUBLISHER),
     "signed-mirror": signed(MIRROR, PUBLISHER),
     "signed-mirror-url": signed(replace(MIRROR, url="s3://weights/fleet", salt=7), PUBLISHER),
+    "signed-mirror-fenced": signed(replace(MIRROR, url="s3://weights/fleet", is_fenced=True), PUBLISHER),
     "signed-possession": signed(POSSESSION, NODE),
     "grant": signed(enrollment.Grant(bytes(range(8)), named("secret"), 1_800_000_000, 100, b""), CA),
     "issuer-proof": signed(enrollment.IssuerProof(named("node"), b""), CA),

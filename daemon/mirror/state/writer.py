@@ -160,13 +160,10 @@ class StateWriter:
             if not (stamps := stamps_of(await self._bucket.sizes(folder_of(self._own.node_id)))):
                 _log.warning("the mirror has no state, so only the backup's tokens count", url=self._bucket.url)
             if cause := await self._why_in_doubt(stamps):
-                barrier.doubt = (
-                    f"tokens or rights that were withdrawn after the backup may be valid again, because {cause}: "
-                    "check 'patchswarm invite --list', 'control list' and 'vouch list', and then restart the daemon"
-                )
-                _log.error("the head's state may be out of date", reason=barrier.doubt)
+                barrier.report_doubt(cause)
             async with barrier.lock:
-                progress = replace(Progress.of(catalog), backup_invites=None, found_none=not stamps)
+                progress = Progress.of(catalog)
+                progress = replace(progress, backup_invites=None, found_none=not stamps, backup_stamp=progress.stamp)
                 await finish(asyncio.to_thread(progress.store, catalog))
         self._has_read, barrier.backup_invites = True, None
         barrier.advance()
@@ -186,7 +183,7 @@ class StateWriter:
         progress, term = Progress.of(self._catalog), self._driver.term.number
         # Without a term, only the serial tells another head's state from this one's.
         earlier = [each for each in stamps if each[0] < term or (not each[0] and each != progress.stamp)]
-        if progress.found_none and earlier:
+        if progress.found_none and earlier and max(earlier) > progress.backup_stamp:
             await self._merge(progress.stamp, await _read(self._bucket, self._own, max(earlier)))
         return progress.found_none and not earlier
 
@@ -231,8 +228,8 @@ class StateWriter:
         stamp = max(term, driver.term.number), serial + 1
         # Stored first, so that a state with a later stamp than a backup's is also younger than that backup.
         async with self._barrier.lock:
-            kept = Progress.of(self._catalog).kept if found_none else frozenset()
-            await finish(asyncio.to_thread(Progress(stamp, kept=kept, found_none=found_none).store, self._catalog))
+            progress = replace(Progress.of(self._catalog), stamp=stamp) if found_none else Progress(stamp)
+            await finish(asyncio.to_thread(progress.store, self._catalog))
         state = await self._collect()
         path, sealed = path_of(own.node_id, stamp), await asyncio.to_thread(seal, pack(state), stamp, own.node_key)
         await self._bucket.put(path, sealed)

@@ -5,6 +5,7 @@ import contextlib
 import secrets
 import shutil
 import time
+from unittest import mock
 
 import pytest
 from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
@@ -101,9 +102,10 @@ async def race(homes):
         assert sum(await asyncio.gather(*(gets(each, version, "other") for each in fences[:2]))) == 1
     won = await asyncio.gather(*map(count, fences))
     assert sorted(version for each in won for version in each) == list(range(2, 12))
-    assert [await gets(each, 20) for each in fences] == [False, False, False, True]
-    assert fences[3].knows_all
-    assert fences[3].signed_before["other"] == (1, 4)
+    (last,) = [each for version, each in enumerate(fences, 17) if await gets(each, version)]
+    assert last in fences[2:]
+    assert last.knows_all
+    assert last.signed_before["other"] == (1, 4)
 
 
 async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(homes):
@@ -179,6 +181,17 @@ async def test_a_head_whose_clock_was_ahead_can_be_replaced(homes):
     assert await gets(old := homes.fence(homes.first), 1)
     assert await gets(homes.fence(homes.restored()), 2)
     assert not await gets(old, 3)
+
+
+@pytest.mark.parametrize(("silent_s", "age_s", "goes_on"), [(5, 1, True), (100, 200, True), (100, 50, False)])
+def test_a_replacement_whose_clock_is_set_after_its_start_yields_only_to_a_successor(homes, silent_s, age_s, goes_on):
+    home, now_s = homes.restored(), 2 * 10**9
+    with mock.patch("patchswarm.daemon.pki.term.time") as clock:
+        clock.time.return_value, clock.monotonic.return_value = now_s - 3600, 0
+        term, other = Term(home.root), (now_s - age_s) * 10**6
+        clock.time.return_value, clock.monotonic.return_value = now_s, silent_s
+        term.see(other)
+    assert (term.number > other, term.replaced.is_set()) == (goes_on, not goes_on)
 
 
 @pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])

@@ -1,5 +1,6 @@
 """A head is replaced at a chosen moment, under a trainer that waits as the hooks do."""
 
+from daemon_simulator.bucket import URL
 from daemon_simulator.failover import inheritance
 from daemon_simulator.failover.heads import Heads, Loss, Moment
 from daemon_simulator.scenario import Kind
@@ -69,6 +70,45 @@ def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
     s.sleep(3)  # the head writes its address again
     for check in checks:
         check()
+
+
+@drill(**FENCED)
+def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s):
+    heads, objects = begin(s), s.fleet.store.objects
+    s.sleep(3)
+    older = dict(objects)
+    assert [heads.step(), heads.step()] == [2, 3]
+    heads.lose(Loss.DESTROYED)
+    s.fleet.store.objects = older
+    s.isolate(*s.fleet.hosts)
+    replace(s, heads)
+    heads.hooks.begin()
+    s.sleep(5)
+    s.isolate()
+    assert heads.finish() == 4
+    heads.check_first_step(4)
+    assert f"{URL} is older than version" in str(s.call(s.head, "node").problems)
+
+
+@drill("url", f'url = "{URL}"', "mirror.fence keeps this head", loses_head=True)
+@drill("no_url", "", f"has a fence at {URL}", loses_head=True)
+def a_backup_from_before_the_fence_learns_of_it_from_a_host(s, setting, problem):
+    s.reconfigure(s.head, "\n[mirror]\n", before := f"\n[mirror]\n{setting}\n")
+    heads = begin(s)
+    s.reconfigure(s.head, before, fenced := f'\n[mirror]\nurl = "{URL}"\nfence = true\n')
+    assert heads.step() == 2
+    s.sleep(3)
+    heads.lose(Loss.DESTROYED)
+    s.fleet.store.failing = 1
+    heads.provide(s.fleet.backups[-1], moves=False).start()
+    heads.hooks.begin()
+    s.sleep(45)
+    assert list(heads.signatures.signers) == [1, 2]
+    assert problem in str(s.call(s.head, "node").problems)
+    s.fleet.store.failing = 0
+    if not setting:
+        s.reconfigure(s.head, "\n[mirror]\n", fenced)
+    assert heads.finish() == 3
 
 
 @drill(kind=Kind.TOKEN, loses_head=True)
