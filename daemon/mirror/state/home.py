@@ -55,4 +55,4 @@ def merge(home: Home, catalog: Catalog, stamp: Stamp, state: State) -> None:
         catalog.put(key, state.settings.get(key, b""))
     catalog.put(PINS, PinList.decode(catalog.get(PINS)).merged(PinList.decode(state.settings.get(PINS))).encode())
     store_peers(catalog, tuple(dict.fromkeys((*state.peers, *stored_peers(catalog)))))
-    msgspec.structs.replace(progress, stamp=stamp).store(catalog)
+    msgspec.structs.replace(progress, stamp=stamp, found_none=False).store(catalog)

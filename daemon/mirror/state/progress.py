@@ -22,6 +22,8 @@ class Progress(msgspec.Struct, frozen=True):
     """The settings that commands have changed during that time."""
     found_none: bool = False
     """The mirror had no state then. It may yet appear, as when its directory is mounted late."""
+    backup_stamp: tuple[int, int] = (0, 0)
+    """The stamp at that time. A state that appears is merged only if it is later."""
 
     @classmethod
     def of(cls, catalog: Catalog) -> Progress:
