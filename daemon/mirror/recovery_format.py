@@ -70,13 +70,13 @@ def open_recovery(sealed: bytes, place: bytes, keys: Iterable[Ed25519PrivateKey]
 
 def encrypt(data: bytes, public_key: bytes, context: bytes) -> bytes:
     """Encrypt data to a raw Ed25519 public key."""
-    return _SUITE.encrypt(data, _exchange_public(public_key), context)
+    return _SUITE.encrypt(data, exchange_public(public_key), context)
 
 
 def decrypt(sealed: bytes, key: Ed25519PrivateKey, context: bytes) -> bytes:
     """Undo `encrypt`. Raises SealError."""
     try:
-        return _SUITE.decrypt(sealed, _exchange_private(key), context)
+        return _SUITE.decrypt(sealed, exchange_private(key), context)
     except (InvalidTag, ValueError):
         raise SealError("it does not decrypt") from None
 
@@ -85,12 +85,12 @@ def _label(public_key: bytes) -> bytes:
     return digest(_DOMAIN + public_key)
 
 
-def _exchange_public(public_key: bytes) -> X25519PublicKey:
+def exchange_public(public_key: bytes) -> X25519PublicKey:
     """Map an Ed25519 point to Curve25519: u = (1 + y) / (1 - y), by RFC 7748, section 4.1."""
     y = int.from_bytes(public_key, "little") % 2**255
     return X25519PublicKey.from_public_bytes(((1 + y) * pow(1 - y, -1, _PRIME) % _PRIME).to_bytes(32, "little"))
 
 
-def _exchange_private(key: Ed25519PrivateKey) -> X25519PrivateKey:
+def exchange_private(key: Ed25519PrivateKey) -> X25519PrivateKey:
     """Return the same secret scalar as an X25519 key, by RFC 8032, section 5.1.5."""
     return X25519PrivateKey.from_private_bytes(hashlib.sha512(key.private_bytes_raw()).digest()[:32])

@@ -186,7 +186,7 @@ class _Session:
         if is_own and bucket.is_writable and service.key is not None:
             look = partial(self.reader.look, must_exist=True)
             self.writer = Writer(bucket, context, service.key, owns, look, service.replica)
-        self._keep_addresses = partial(keep_addresses, bucket, context.driver)
+        self._keep_addresses = partial(keep_addresses, bucket, context.driver, self._knows_rights)
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
             self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
@@ -223,6 +223,11 @@ class _Session:
             for name, each in ("reader", self.reader), ("part uploader", self._parts), ("writer", self.writer):
                 if each is not None:
                     tasks.create_task(self._supervise(name, each.run))
+
+    def _knows_rights(self) -> bool:
+        """Whether this head has read all that the mirror can tell of revocations and tokens."""
+        has_state = not self._barrier.is_unread or self._state.is_damaged
+        return has_state and self.writer is not None and self.writer.has_recovered
 
     async def _check(self) -> None:
         """Test the store at start, before any stream needs it, and again until it works."""

@@ -106,7 +106,7 @@ class Writer:
         self._owns = owns
         self._look = look
         self._recovery = RecoveryObjects(bucket, context.driver)
-        self._has_recovered = False
+        self.has_recovered = False
         self._recovered_s = 0.0
         self._relay = MirrorRelay(context.driver.swarm)
         self._places: dict[str, StreamMirror] = {}
@@ -136,7 +136,7 @@ class Writer:
     def unread(self) -> str:
         """Say why the mirror may hold versions that this node does not know, or return ""."""
         unopened = [each for each in self._gossip.mirrors if self._owns(each) and each not in self._places]
-        for stream in unopened if self._has_recovered else [_NO_STREAM]:
+        for stream in unopened if self.has_recovered else [_NO_STREAM]:
             return self._writes.errors.get(stream, f"{self._bucket.url} has not been read yet")
         return min(self._recovery.unreadable(), default="")
 
@@ -210,7 +210,7 @@ class Writer:
         self._writing = stream
         try:
             may_be_mended = self._recovery.unreadable() and time.monotonic() >= self._recovered_s + MAX_WAIT_S
-            if may_be_mended or not self._has_recovered:
+            if may_be_mended or not self.has_recovered:
                 await self._recover()
             if self._owns(stream) and not self._is_deleted(stream) and (place := await self._place(stream)):
                 await self._bring(stream, place)
@@ -226,9 +226,9 @@ class Writer:
         """Read the recovery objects, and store their numbers: only the first publish after a restore waits for them."""
         await self._driver.fence.check()
         await self._recovery.read()
-        self._has_recovered = False
+        self.has_recovered = False
         await finish(asyncio.to_thread(store_signed_before, self._context.catalog, dict(self._driver.signed_before)))
-        self._has_recovered, self._recovered_s = True, time.monotonic()
+        self.has_recovered, self._recovered_s = True, time.monotonic()
 
     async def _place(self, stream: str) -> StreamMirror | None:
         """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""

@@ -119,7 +119,7 @@ class SwarmDriver:
         self.publish_tls = identity.client_tls()
         self.publish_tls.set_alpn_protocols([ALPN_PUBLISH])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
-        self._record.locator = locator_of(identity, config.mirror.url)
+        self._mirror_url = config.mirror.url
         self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
         self.swarm.downloader.planner.prefers_steps = self._record.on_demand
         self.peers.chunk_io.syncs = identity.publisher_key is not None  # trainer nodes leave once a step is here
@@ -137,6 +137,7 @@ class SwarmDriver:
         self._cluster.require_role = self.fence.glance
         self.state_barrier = self._cluster.barrier
         self.state_barrier.reloads.append(self._load_state)
+        self.enrolled = self._cluster.enrolled
         self.count_invite_uses = self._cluster.count_uses
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
         self.handshaker = Handshaker(
@@ -415,21 +416,23 @@ class SwarmDriver:
 
     @property
     def locator(self) -> Locator | None:
-        """Where this head writes its addresses, if it has a mirror."""
-        return self._record.locator
+        """Where this head writes its addresses, if it has a mirror. Each revocation changes the key."""
+        return locator_of(self.identity, self._mirror_url, self.swarm.gossip.members.revoked_digest)
 
     def set_mirror(self, url: str) -> None:
         """Advertise the locator that follows from `mirror.url`."""
-        if (locator := locator_of(self.identity, url)) != self._record.locator:
-            self._record.locator = locator
+        self._mirror_url = url
+        if self.locator != self._record.locator:
             self._announce_record()
 
     def announce_evidence(self) -> None:
-        """Advertise a change of the core's `survived` or `unconfirmed`."""
-        if (self._record.survived, self._record.unconfirmed) != (self.swarm.survived, bool(self.swarm.unconfirmed())):
+        """Advertise a change of the core's `survived` or `unconfirmed`, or of the locator."""
+        said = self._record.survived, self._record.unconfirmed, self._record.locator
+        if said != (self.swarm.survived, bool(self.swarm.unconfirmed()), self.locator):
             self._announce_record()
 
     def _announce_record(self) -> None:
+        self._record.locator = self.locator
         self._record.survived, self._record.unconfirmed = self.swarm.survived, bool(self.swarm.unconfirmed())
         if self.term.replaced.is_set():
             return  # earlier releases would take it for the new head's

@@ -118,7 +118,7 @@ class HeadSearch:
         await asyncio.sleep(1.5 * TURN_S)  # at a start, the first dial usually succeeds
         while locator := self._locators.get(head):
             try:
-                found = await self._locate(head, locator)
+                found = await self._locate(head, locator, self._driver.identity.node_key)
             except UnreachableError as error:
                 if said != (said := str(error)):
                     _log.info("looking for the head", node=short(head), reason=said)

@@ -187,7 +187,7 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
         others = issuers.issuer_addresses(read_gossip(own, home), own.node_id)
         addresses = tuple(dict.fromkeys((*addresses, *others)))[:8]
     right = (publish, config.node.site) if publish else None
-    locator = locator_of(own, config.mirror.url)
+    locator = locator_of(own, config.mirror.url, made)
     return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant, right, locator))
 
 
@@ -226,8 +226,10 @@ async def _answer(issuer: Issuer, request: JoinMessage, challenge: bytes) -> Wel
         return await asyncio.to_thread(issuer.answer, request, challenge)
     await issuer.cluster.count_uses()
     try:
-        async with issuer.cluster.admitting(request.invite):
+        async with issuer.cluster.admitting(request.invite) as issued:
             answer = await asyncio.to_thread(issuer.answer, request, challenge)
+            if isinstance(answer, Welcome):
+                issued.append(answer.membership)
     except UnreachableError as error:
         _log.warning("cannot enroll a node now", reason=str(error))
         return Refusal(Reason.UNAVAILABLE)
@@ -361,7 +363,12 @@ def _remember(home: Home, token: Token, done: _Enrolled) -> None:
 
 
 async def _candidates(
-    token: Token, given: tuple[str, ...], node: Node, locate: Locate | None, failures: list[DaemonError]
+    token: Token,
+    given: tuple[str, ...],
+    key: Ed25519PrivateKey,
+    node: Node,
+    locate: Locate | None,
+    failures: list[DaemonError],
 ) -> AsyncGenerator[str, None]:
     """Yield the addresses to try. The mirror is read only if the first one fails, and adds its error to `failures`."""
     addresses, tried = (*given, *token.addresses), ""
@@ -373,7 +380,7 @@ async def _candidates(
         if tried:
             yield tried
         try:
-            addresses = (*await locate(token.issuer, token.locator), *addresses)
+            addresses = (*await locate(token.issuer, token.locator, key), *addresses)
         except UnreachableError as error:
             failures.append(error)
     for address in dict.fromkeys(addresses):
@@ -391,7 +398,7 @@ async def _enroll_anywhere(
 ) -> _Enrolled:
     """Enroll at the first address where one of the cluster's issuers answers."""
     failures: list[DaemonError] = []
-    async with contextlib.aclosing(_candidates(token, given, node, locate, failures)) as addresses:
+    async with contextlib.aclosing(_candidates(token, given, key, node, locate, failures)) as addresses:
         async for address in addresses:
             try:
                 told(f"looking for an issuer at {address}")

@@ -158,6 +158,16 @@ def listing(folder: Path) -> list[Invite]:
     return sorted(_all(folder), key=lambda invite: invite.created_s)
 
 
+def usable(folder: Path, *, now_s: float) -> list[bytes]:
+    """Return the IDs of the invites that are not withdrawn here, spent, expired or damaged."""
+    found = []
+    for path in sorted(folder.glob("*.json")):
+        with contextlib.suppress(HomeError, ValueError):
+            if (held := _read(path)) and held.uses_left and now_s < held.expires_s:
+                found.append(bytes.fromhex(held.id))
+    return found
+
+
 def publishes(folder: Path, invite_id: str) -> bool:
     """Return whether an invite carries the right to publish."""
     return _path(folder, invite_id).with_suffix(".publish").exists()

@@ -66,6 +66,14 @@ def is_issuer(proof: bytes, node: bytes, members: Members) -> bool:
     return statement is not None and statement.node == node
 
 
+def issuing_key_of(proof: bytes, ca_key: bytes) -> bytes:
+    """Return the issuing key that a proof names, or empty bytes unless the CA has certified one."""
+    try:
+        return verify_issuer(peek(proof, IssuerProof).issuer, ca_key).key
+    except ProtocolError:
+        return b""
+
+
 def invite_key_id(invite: bytes) -> bytes:
     """Return the ID under which an invite is revoked."""
     return digest(b"patchswarm invite 1\0" + invite)
@@ -100,22 +108,27 @@ class ClusterView:
         self._counted: set[bytes] = set()
         self._admitting: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self.barrier = StateBarrier()
+        self.enrolled: list[tuple[bytes, bool]] = []
+        """New memberships for the mirrored state. One comes again with False if its node did not get it after all."""
         self.require_role: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         """Raises UnreachableError on a head that was replaced."""
 
     @contextlib.asynccontextmanager
-    async def admitting(self, invite: bytes) -> AsyncIterator[None]:
+    async def admitting(self, invite: bytes) -> AsyncIterator[list[bytes]]:
         """Enclose the redemption of an invite. If this raises UnreachableError, the node must get no certificate.
 
         Only an invite's last use waits for the mirror. Gossip tells a replacement of the others.
+        The caller adds the new membership to the list that this yields.
         """
         await self.require_role()
         name, barrier = invite.hex(), self.barrier
         if barrier.is_unread and (name in (barrier.backup_invites or ()) or not await self._find(name)):
             await barrier.read()
         async with self._admitting.setdefault(invite, asyncio.Lock()):
-            before = await self._find(name)
-            yield
+            before, issued = await self._find(name), list[bytes]()
+            yield issued
+            if barrier.is_mirrored():
+                self.enrolled += [(each, True) for each in issued]
             if (after := await self._find(name)) == before:
                 return
             barrier.changed.set()
@@ -123,6 +136,7 @@ class ClusterView:
                 try:
                     await barrier.save("the token's last use")
                 except BaseException:
+                    self.enrolled += [(each, False) for each in issued]
                     if len(nodes := {*after.spent_by} - {*before.spent_by}) == 1:
                         await finish(asyncio.to_thread(invites.refund, self._invites, name, nodes))
                     raise

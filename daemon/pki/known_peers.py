@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.ids import digest
 from ...protocol.wire.manifest import MAX_MIRROR_URL, Locator
@@ -20,8 +21,8 @@ _LOCATORS: Final = "head locators"
 _GIVEN: Final = "addresses"
 _MAX_GIVEN: Final = 8
 
-Locate = Callable[[bytes, Locator], Awaitable[tuple[str, ...]]]
-"""Reads the addresses of the head with this node ID from its mirror. Raises UnreachableError."""
+Locate = Callable[[bytes, Locator, Ed25519PrivateKey], Awaitable[tuple[str, ...]]]
+"""Reads the addresses of the head with this node ID from its mirror, with a node's key. Raises UnreachableError."""
 
 
 def store_peers(catalog: Catalog, addresses: tuple[str, ...]) -> None:
@@ -49,15 +50,18 @@ def given_addresses(keys: Path) -> tuple[str, ...]:
         return ()
 
 
-def locator_key(own: Identity) -> bytes:
-    """Return the key of a head's locator, which every backup of it can derive."""
-    return digest(b"patchswarm locator 1\0" + own.node_key.private_bytes_raw())
+def locator_key(own: Identity, scope: bytes) -> bytes:
+    """Return the key of a head's locator, which every backup of it can derive.
+
+    `scope` is the invite's ID for a token, and `Members.revoked_digest` for the head's node record.
+    """
+    return digest(b"patchswarm locator 1\0" + own.node_key.private_bytes_raw() + scope)
 
 
-def locator_of(own: Identity, url: str) -> Locator | None:
+def locator_of(own: Identity, url: str, scope: bytes) -> Locator | None:
     """Return the locator of a head that writes to the mirror at `url`."""
     writes = own.publisher_key is not None and is_writable(url)
-    return Locator(url, locator_key(own)) if writes and len(url.encode()) <= MAX_MIRROR_URL else None
+    return Locator(url, locator_key(own, scope)) if writes and len(url.encode()) <= MAX_MIRROR_URL else None
 
 
 def store_locators(catalog: Catalog, locators: dict[bytes, Locator]) -> None:

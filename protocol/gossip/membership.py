@@ -68,11 +68,18 @@ class Members:
         self.ca_key = ca_key
         self.unix_s = 0
         self._revoked: dict[bytes, bytes] = {}  # key ID -> the digest of its revocation
+        self._revoked_digest = b""
 
     @property
     def revoked(self) -> int:
         """How many keys are revoked."""
         return len(self._revoked)
+
+    @property
+    def revoked_digest(self) -> bytes:
+        """The digest of all revoked IDs, in ascending order."""
+        self._revoked_digest = self._revoked_digest or digest(b"".join(sorted(self._revoked)))
+        return self._revoked_digest
 
     def is_revoked(self, key_id: bytes) -> bool:
         """Whether this node id, or id of an issuing key, is revoked."""
@@ -93,7 +100,7 @@ class Members:
                 return None  # the sender may not know yet
         else:
             verify(data, Revocation, self.ca_key)
-        self._revoked[said.key_id] = name
+        self._revoked[said.key_id], self._revoked_digest = name, b""
         return said
 
     def ended(self, member: Member) -> bool:

@@ -164,7 +164,7 @@ class CheckResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Locator(msgspec.Struct, frozen=True, array_like=True):
-    """The mirror that holds a head's current addresses, and the key that names and decrypts them."""
+    """The mirror that holds a head's current addresses, and a key that decrypts them until a right ends."""
 
     url: Annotated[str, msgspec.Meta(max_length=MAX_MIRROR_URL)]
     key: Key

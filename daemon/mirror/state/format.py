@@ -40,6 +40,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     revocations: tuple[bytes, ...]
     peers: tuple[str, ...]
     deletions: tuple[bytes, ...] = ()
+    roster: bytes = b""
 
 
 def folder_of(node: bytes, kind: str = "state") -> str:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from ....protocol.backoff import doubled
 from ....protocol.errors import ProtocolError
+from ....protocol.gossip.membership import verify_membership
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.serialization import pack
 from ....storage.catalog.database import Catalog
@@ -29,10 +30,12 @@ from ...net.driver import SwarmDriver
 from ...net.node_record import VOUCHES
 from ...pki import invites
 from ...pki.identity import Identity
+from ...pki.issuers import issuing_key_of
 from ...pki.state_barrier import WAIT_S
 from ...runtime.threads import finish
 from .. import audit
 from ..recovery_format import recovery_folder
+from . import roster
 from .format import MAX_STATE_BYTES, Stamp, State, folder_of, open_state, path_of, seal, stamps_of
 from .home import collect, merge
 from .progress import Progress
@@ -110,6 +113,9 @@ class StateWriter:
         self._written: State | None = None
         self._object = "", 0  # its path and size
         self._audited_s = 0.0
+        self._noted: set[tuple[bytes, bytes]] = set()  # memberships, each with its node's issuer proof
+        self.is_damaged = False
+        """Whether the predecessor's state does not open, so that waiting for it is of no use."""
 
     async def run(self) -> None:
         """Write until cancelled."""
@@ -130,6 +136,7 @@ class StateWriter:
     async def write(self) -> None:
         """Return once the mirror has the home's present state. Raises DaemonError, StorageError and OSError."""
         async with self._lock:
+            await self._note_members()  # even while the store is down
             if not self._has_read:
                 await self._read()
             if self._written and time.monotonic() >= self._audited_s + audit.MIN_INTERVAL_S:
@@ -151,6 +158,7 @@ class StateWriter:
             found = await _read_after(self._bucket, self._own, Progress.of(catalog).stamp)
         except _DamagedError:
             if barrier.is_unread:
+                self.is_damaged = True
                 raise
             found = None
         if found:
@@ -203,7 +211,27 @@ class StateWriter:
         self._driver.term.see(stamp[0])
         self._driver.term.require()
 
+    async def _note_members(self) -> None:
+        """Add the nodes from gossip and from this head's enrollments to the roster."""
+        gossip, answered = self._driver.swarm.gossip, self._driver.enrolled.copy()
+        ca_key, seen = gossip.members.ca_key, {(each.membership, each.issuer_proof) for each in gossip.nodes.values()}
+        new = sorted(seen - self._noted)
+
+        def note() -> None:
+            is_sent = dict(answered) | {membership: True for membership, _ in new}
+            members = {verify_membership(each, ca_key): sent for each, sent in is_sent.items()}
+            added = [{each.issuer or b"": {each.node_key: each.not_after}} for each, sent in members.items() if sent]
+            added.append({issuing_key_of(proof, ca_key): {} for _, proof in new if proof})
+            roster.update(self._home, added, [each for each in members if not members[each]], gossip.members.unix_s)
+
+        if new or answered:
+            async with self._barrier.lock:
+                await finish(asyncio.to_thread(note))
+        self._noted = seen
+        del self._driver.enrolled[: len(answered)]
+
     async def _collect(self) -> State:
+        await self._note_members()
         swarm = self._driver.swarm
         revocations = [data for _, data in swarm.gossip.words_for("", set())]
         online, nodes = swarm.presence.online(), swarm.gossip.nodes

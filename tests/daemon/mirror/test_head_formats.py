@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from golden.protocol_examples import FOLDER, NODE, public
 
 from patchswarm.daemon.fence.head_object import Claim, HeadObject, HeadState
@@ -31,8 +32,10 @@ async def test_a_frozen_head_object_and_its_spare_open(url):
     assert (await head.read(), await head.read_spare()) == (STATE, HeadState(STATE.term, STATE.claims))
 
 
-async def test_a_frozen_address_opens(url):
-    assert await AddressReader()(digest(public(NODE)), locator_of(HEAD, url)) == ("192.0.2.1:7700",)
+async def test_a_frozen_address_opens_for_a_token_and_for_a_member(url):
+    read = AddressReader()
+    for scope, key in (bytes(8), Ed25519PrivateKey.generate()), (b"", Ed25519PrivateKey.from_private_bytes(bytes(32))):
+        assert await read(digest(public(NODE)), locator_of(HEAD, url, scope), key) == ("192.0.2.1:7700",)
 
 
 def test_a_frozen_term_file_opens():

@@ -11,6 +11,7 @@ from support.streams import model
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import UnreachableError
+from patchswarm.daemon.mirror import head_address
 from patchswarm.daemon.mirror.head_address import AddressReader
 from patchswarm.daemon.net import head_search
 from patchswarm.daemon.pki import enrollment
@@ -80,8 +81,9 @@ async def test_a_token_from_before_the_move_leads_to_the_head_and_the_mirror_alo
 
         for secret in address.encode(), cluster.head.identity.node_public_key:
             assert secret not in path.read_bytes()
+        shutil.copy(path, root / "mirror" / head_address._path(host.driver.node))
         with pytest.raises(UnreachableError, match="is damaged"):
-            await AddressReader()(host.driver.node, decode_token(token).locator)
+            await AddressReader()(host.driver.node, decode_token(token).locator, host.identity.node_key)
         await cluster.stop("head")
         path.write_bytes(before[:5])
         with pytest.raises(UnreachableError, match=r"is damaged.*Connection refused.*--address"):

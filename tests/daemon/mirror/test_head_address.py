@@ -1,0 +1,138 @@
+"""A replaced head tells its address to the remaining members and tokens, and to nobody else."""
+
+import asyncio
+import datetime as dt
+import time
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from daemon.mirror.test_head_state import heads, place, quick, session  # noqa: F401
+from daemon.single import until
+from golden.protocol_examples import public
+
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.errors import UnreachableError
+from patchswarm.daemon.mirror import head_address
+from patchswarm.daemon.mirror.state import roster, writer
+from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.issuers import invite_key_id
+from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire.enrollment import decode_token
+from patchswarm.protocol.wire.manifest import SERIAL_BITS, IssuedMembership, Issuer, NodeRecord
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
+
+# ruff: noqa: F811
+
+STRANGER = Ed25519PrivateKey.generate()
+
+
+def holder(token):
+    return decode_token(token).locator, STRANGER
+
+
+def advertised(head):
+    head.driver.announce_evidence()
+    return head.driver.swarm.gossip.nodes[head.driver.node].locator
+
+
+async def joined(heads, token):
+    await enrollment.join(token, home := Home.at(heads.root / next(heads.names)), site="b", listen="")
+    return Identity.load(home).node_key
+
+
+def enrolled_elsewhere(head, issuing):
+    key, now_s = Ed25519PrivateKey.generate(), int(time.time())
+    issuer = sign(Issuer(public(issuing), now_s + 600), head.identity.ca_key)
+    membership = sign(IssuedMembership(public(key), now_s + 600, issuer), issuing)
+    record = NodeRecord(public(key), bytes(16), now_s << SERIAL_BITS, "b", (), (), membership)
+    assert not head.driver.learn([(ObjectKind.NODE, sign(record, key))])
+    return key
+
+
+async def revoke(head, key_id):
+    await head.driver.accept(ObjectKind.REVOCATION, revocation(head.identity, key_id, None))
+    await head.driver.state_barrier.save()
+
+
+async def who_finds_the_replacement(heads, readers, writes=1):
+    """Return the readers that open any of its first objects."""
+    found, done = set(), []
+    async with heads.restore().running() as head:
+
+        async def put(bucket, path, data, put=head.driver.fence.put):
+            await put(bucket, path, data)
+            if path.startswith("addresses/"):
+                for name, keys in readers.items():
+                    read = head_address.AddressReader()(head.driver.node, *keys)
+                    if await asyncio.gather(read, return_exceptions=True) == [head.driver.addresses]:
+                        found.add(name)
+                done.append(path)
+
+        head.driver.fence.put = put
+        await until(lambda: len(done) >= writes)
+    return found
+
+
+@pytest.fixture(autouse=True)
+def slow_state(monkeypatch):
+    """The state is not read before the start, and then takes longer than the other objects."""
+
+    async def read(*arguments, read=writer._read):
+        await asyncio.sleep(0.5)
+        return await read(*arguments)
+
+    monkeypatch.setattr(writer, "WAIT_S", 0)
+    monkeypatch.setattr(writer, "_read", read)
+
+
+async def test_a_backup_from_before_the_rights_ended_tells_only_those_who_remain(heads, monkeypatch):
+    tokens = {name: heads.invite() for name in ("valid", "spent", "withdrawn", "withdrawn elsewhere")}
+    with monkeypatch.context() as patch:
+        patch.setattr(enrollment, "_utc_now", lambda: dt.datetime.now(dt.UTC) - dt.timedelta(hours=1))
+        tokens["expired"] = heads.invite()
+    heads.back_up()
+    async with heads.running() as head:
+        readers = {name: holder(token) for name, token in (tokens | {"young": heads.invite()}).items()}
+        readers["revoked"] = advertised(head), (key := await joined(heads, heads.invite()))
+        readers["offline"] = advertised(head), enrolled_elsewhere(head, Ed25519PrivateKey.generate())
+        heads.withdraw(tokens["withdrawn"])
+        await revoke(head, invite_key_id(decode_token(tokens["withdrawn elsewhere"]).invite))
+        await revoke(head, digest(public(key)))
+        readers["unknown member"] = advertised(head), STRANGER
+        readers["never started"] = readers["spent"][0], await joined(heads, tokens["spent"])
+    remaining = {"valid", "young", "offline", "unknown member", "never started"}
+    assert await who_finds_the_replacement(heads, readers) == remaining
+    heads.back_up()  # which is as young as the mirror's state
+    monkeypatch.setattr(head_address, "_FIRST_MEMBERS", 1)
+    assert await who_finds_the_replacement(heads, readers, writes=2) == remaining
+    with pytest.raises(UnreachableError, match="this token or node is expired, spent"):
+        await head_address.AddressReader()(head.driver.node, *readers["spent"])
+
+
+async def test_the_node_of_a_revoked_issuing_key_gains_nothing_from_the_latest_record(heads):
+    async with heads.running() as head:
+        keys = {"revoked": enrolled_elsewhere(head, issuing := Ed25519PrivateKey.generate())}
+        keys["member"] = await joined(heads, heads.invite())
+        await revoke(head, digest(public(issuing)))
+        readers = {name: (advertised(head), key) for name, key in keys.items()}
+    assert await who_finds_the_replacement(heads, readers) == {"member"}
+
+
+async def test_members_find_a_head_whose_state_is_damaged(heads):
+    async with heads.running() as head:
+        readers = {"member": (advertised(head), await joined(heads, heads.invite()))}
+    for path in heads.place.folder.glob("state/*/*"):
+        path.write_bytes(b"damaged")
+    assert await who_finds_the_replacement(heads, readers) == {"member"}
+
+
+async def test_a_node_whose_join_failed_is_not_in_the_roster(heads):
+    async with heads.running() as head:
+        await head.driver.state_barrier.save()
+        with heads.outage(), pytest.raises(UnreachableError):
+            await joined(heads, heads.invite())
+        await head.driver.state_barrier.save()
+    assert [*roster.decode(roster.stored(heads.home))[b""]] == [head.identity.node_public_key]
