@@ -225,9 +225,10 @@ class _Session:
                     tasks.create_task(self._supervise(name, each.run))
 
     def _knows_rights(self) -> bool:
-        """Whether this head has read all that the mirror can tell of revocations and tokens."""
-        has_state = not self._barrier.is_unread or self._state.is_damaged
-        return has_state and self.writer is not None and self.writer.has_recovered
+        """Whether this head has read its state or, if that is lost, the revocations in the recovery objects."""
+        if self._state.is_lost:
+            return self.writer is not None and self.writer.has_recovered
+        return not self._barrier.is_unread
 
     async def _check(self) -> None:
         """Test the store at start, before any stream needs it, and again until it works."""

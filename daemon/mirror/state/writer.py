@@ -114,8 +114,8 @@ class StateWriter:
         self._object = "", 0  # its path and size
         self._audited_s = 0.0
         self._noted: set[tuple[bytes, bytes]] = set()  # memberships, each with its node's issuer proof
-        self.is_damaged = False
-        """Whether the predecessor's state does not open, so that waiting for it is of no use."""
+        self.is_lost = Progress.of(driver.catalog).found_none
+        """Whether the predecessor's state is missing or damaged, so that waiting for it is of no use."""
 
     async def run(self) -> None:
         """Write until cancelled."""
@@ -158,7 +158,7 @@ class StateWriter:
             found = await _read_after(self._bucket, self._own, Progress.of(catalog).stamp)
         except _DamagedError:
             if barrier.is_unread:
-                self.is_damaged = True
+                self.is_lost = True
                 raise
             found = None
         if found:
@@ -166,6 +166,7 @@ class StateWriter:
             await self._merge(*found)
         if barrier.backup_invites is not None:
             if not (stamps := stamps_of(await self._bucket.sizes(folder_of(self._own.node_id)))):
+                self.is_lost = True
                 _log.warning("the mirror has no state, so only the backup's tokens count", url=self._bucket.url)
             if cause := await self._why_in_doubt(stamps):
                 barrier.report_doubt(cause)

@@ -76,12 +76,13 @@ def pin(fleet: Fleet) -> Check:
 CHANGES: Final = (invite, withdraw, revoke, pin)
 
 
-def _join(fleet: Fleet, token: str) -> tuple[Machine, Process]:
+def _join(fleet: Fleet, token: str, *options: str) -> tuple[Machine, Process]:
     machine = Machine(fleet.world, Role.HOST)
-    return machine, machine.command("join", token, "--site", "a", "--listen", "")
+    return machine, machine.command("join", token, "--site", "a", "--listen", "", *options)
 
 
 def _check_refused(fleet: Fleet, token: str, why: str) -> None:
-    if (process := _join(fleet, token)[1]).code != 8:
+    # The mirror does not tell such a token where the head is.
+    if (process := _join(fleet, token, "--address", fleet.head.address)[1]).code != 8:
         fleet.world.fail("inherit", f"a {why} token is not refused: {process.error or 'a host has joined'}")
     fleet.world.count(f"checked: a {why} token stays refused")
