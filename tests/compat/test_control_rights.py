@@ -49,6 +49,7 @@ async def until_status(endpoint, status, path="/abort_request", body=None):
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.usefixtures("patient_peers")
 async def test_a_released_router_has_the_right_on_the_head_and_elsewhere_only_with_a_grant(site, root):
     old, fleet = released_command(THIRD), site.fleet
     add(fleet, "head", old).start()

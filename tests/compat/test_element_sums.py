@@ -61,6 +61,7 @@ def signed_sums(node, version):
     return named_sums(read_layout(store, patch), read_sums(store, patch))
 
 
+@pytest.mark.usefixtures("patient_peers")
 def test_an_upgraded_head_signs_sums_and_a_released_host_relays_them(root, tmp_path, release):
     released, trees = released_command(release), [every_kind(step) for step in range(3)]
     folders = [write_tree(tmp_path / str(step), tree) for step, tree in enumerate(trees)]

@@ -11,6 +11,7 @@ from patchswarm.daemon.client.fleet import Registration, ServedVersion
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("patient_peers")
 def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
     with Fleet(root) as fleet:
         add(fleet, "head", CURRENT).start()
@@ -33,6 +34,7 @@ def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.usefixtures("patient_peers")
 def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(root, tmp_path, release):
     """Neither host can be dialed, so each learns of the other only through the released head."""
     with Fleet(root) as fleet:

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("is_head_new", [True, False])
+@pytest.mark.usefixtures("patient_peers")
 async def test_distant_numbers_reach_every_host_and_gossip_falls_silent(root, tmp_path, monkeypatch, is_head_new):
     released, steps, numbers = released_command(FIFTH), checkpoints(tmp_path), iter(range(2000, 20000, 2000))
 

@@ -69,6 +69,7 @@ def bands_in_store(node):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("order", [("a", "head", "b"), pytest.param(("head", "b", "a"), marks=pytest.mark.slow)])
+@pytest.mark.usefixtures("patient_peers")
 def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_path, order, release):
     released, steps = released_command(release), checkpoints(tmp_path)
     one_slot = {} if release == FIRST else {"storage": {"slots": 1}}
@@ -97,6 +98,7 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_
         assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
 
 
+@pytest.mark.usefixtures("patient_peers")
 def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
     steps = checkpoints(tmp_path)
     with Fleet(root) as fleet:

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("patient_peers")
 async def test_released_daemons_accept_a_routers_record_and_report_and_a_current_gateway(root):
     with Fleet(root) as fleet:
         add(fleet, "head", CURRENT).start()

@@ -220,6 +220,7 @@ def fleet(root, request, release):
         pytest.param(FIFTH, HEAD_LAST, id="0.4.0, head last"),
     ],
 )
+@pytest.mark.usefixtures("patient_peers")
 async def test_generation_and_control_calls_work_throughout_a_rolling_upgrade(fleet, root, tmp_path, release, order):
     (base := root / "base").mkdir()
     (base / "config.json").write_text("{}")

@@ -12,6 +12,7 @@ from patchswarm import AsyncClient
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
+@pytest.mark.usefixtures("patient_peers")
 async def test_an_old_daemon_carries_the_turns_and_its_own_engine_restarts_at_once(root):
     def publish(number):
         (folder := root / f"step-{number}").mkdir()
@@ -43,6 +44,7 @@ async def test_an_old_daemon_carries_the_turns_and_its_own_engine_restarts_at_on
         assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)]
 
 
+@pytest.mark.usefixtures("patient_peers")
 async def test_an_old_head_carries_the_turns_to_reload_and_its_barrier_ends_the_wait(root):
     with Fleet(root) as fleet:
         add(fleet, "head", released_command(FOURTH)).start()

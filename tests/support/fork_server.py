@@ -213,6 +213,8 @@ def main():
     inherit(request, descriptors)
     if not request["syncs"]:
         skip_syncs()
+    if request["patient_peers"]:
+        runpy.run_path(str(Path(__file__).with_name("patient_peers.py")))["apply"]()
     try:
         run(request["argv"])
         codes.append(0)

@@ -151,6 +151,7 @@ class Popen(RealPopen):
     """`subprocess.Popen`, except that it forks the command lines which a fork server can run."""
 
     preload = ()
+    patient_peers = False
     fork = staticmethod(_fork)
 
     def plan(self, line, environment):
@@ -195,6 +196,7 @@ class Popen(RealPopen):
             "cwd": Path(call["cwd"] or ".").resolve(strict=True),
             "umask": _umask() if call["umask"] < 0 else call["umask"],
             "syncs": inspect.isbuiltin(os.fsync),
+            "patient_peers": self.patient_peers,
             "cpus": os.sched_getaffinity(0),
             "limits": {kind: resource.getrlimit(kind) for kind in LIMITS},
         }
