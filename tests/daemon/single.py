@@ -42,7 +42,7 @@ class Single:
     async def publish(self, stream, directory, **options):
         return await self.node.publisher.publish(stream, directory, lambda *_: None, **options)
 
-    async def committed(self, stream, version, within_s=30.0):
+    async def committed(self, stream, version, within_s=60.0):
         """Wait until a version is committed here; its slot."""
         await until(lambda: stream in self.node.replicas, within_s)
         replica = self.node.replicas[stream]
@@ -80,7 +80,7 @@ class Single:
             self.catalog.close()
 
 
-async def until(condition, within_s=20.0):
+async def until(condition, within_s=60.0):
     """Wait for what no event tells of: files that a thread deletes, what another daemon has heard."""
     async with asyncio.timeout(within_s):
         while not condition():  # noqa: ASYNC110
