@@ -129,7 +129,7 @@ class Endpoint:
 
         The default token is $PATCHSWARM_GATEWAY_TOKEN. Raises RolloutError for a malformed address.
         """
-        urls = urls_in(address)
+        urls = tuple(dict.fromkeys(map(_url_of, address.replace(",", " ").split() or [""])))
         token = os.environ.get("PATCHSWARM_GATEWAY_TOKEN", "") if token is None else token
         outage = Outage(f"the router at {' or '.join(urls)}", outage_limit_s())
         return cls(urls, token.strip(), ca_file, timeout_s, outage)
@@ -138,6 +138,10 @@ class Endpoint:
     def url(self) -> str:
         """The router to try first."""
         return self.answered or self.urls[0]
+
+    def after(self, url: str) -> str:
+        """Return the router to try when the one at `url` has failed."""
+        return self.urls[(self.urls.index(url) + 1) % len(self.urls)]
 
     def checked(self) -> Endpoint:
         """Return this endpoint. With $PATCHSWARM_REQUIRE_ROUTER, rank 0 raises RolloutError unless a router answers.
@@ -171,11 +175,6 @@ class Endpoint:
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
         ) as session:
             yield Connection(self, session)
-
-
-def urls_in(addresses: str) -> tuple[str, ...]:
-    """Return the base URLs of comma-separated addresses. Raises RolloutError for a malformed one."""
-    return tuple(dict.fromkeys(map(_url_of, addresses.replace(",", " ").split() or [""])))
 
 
 def _url_of(address: str) -> str:
@@ -294,7 +293,7 @@ class Connection:
             elif failure != endpoint.failure and (url == endpoint.url or url not in unreachable):
                 endpoint.failure = failure
                 logging.getLogger("patchswarm").warning("%s%s: retrying: %s; %.0f s left", url, path, failure, left_s)
-            following = endpoint.urls[(endpoint.urls.index(url) + 1) % len(endpoint.urls)]
+            following = endpoint.after(url)
             if url in unreachable and url == endpoint.answered:  # new requests need not find that out again
                 endpoint.answered = following
             await asyncio.sleep(_RETRY_S)

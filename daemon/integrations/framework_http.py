@@ -1,85 +1,92 @@
-"""Let the HTTP clients of slime and miles wait out an outage of the router.
+"""Let the HTTP clients of slime and miles wait out an outage of the router, or go to another one.
 
 Their calls have no timeout, so they would hang on a dead connection. Control calls are never retried, and rollouts for
-only a minute. The router's control calls may be repeated.
+only a minute. A control call may be repeated at any router: each passes it to all gateways, which keep the pause.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
+import logging
+import os
 import sys
+import time
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from ..client.keepalive import CONNECT_S, SOCKET_OPTIONS
-from ..trainer.outage import PAUSE_S, Outage, outage_limit_s
+from ..errors import BadInputError
+from ..trainer.outage import PAUSE_S
+from .endpoint import Endpoint
 from .settings import global_rank
 
+_ROUTERS: Final = "PATCHSWARM_ROUTERS"
 _UNREACHED: Final = ("call_upstream_request_error", "call_upstream_connection_failed")
+
+
+def engine_endpoints(args: Any) -> list[Endpoint]:
+    """Return an endpoint for each external engine. A single one also gets the routers in $PATCHSWARM_ROUTERS.
+
+    Raises BadInputError, or RolloutError for a malformed address.
+    """
+    addresses, others = getattr(args, "rollout_external_engine_addrs", None) or (), os.environ.get(_ROUTERS, "")
+    if others and len(addresses) != 1:  # one gateway's pause must not go to another
+        raise BadInputError(
+            f"{_ROUTERS} is set, but --rollout-external-engine-addrs has {len(addresses)} addresses",
+            remedy="give that flag one router, and the variable the others",
+        )
+    return [_endpoint(each, others) for each in addresses]
+
+
+def _endpoint(*addresses: str) -> Endpoint:
+    return Endpoint.of(",".join(addresses), "", None, CONNECT_S)
 
 
 def protect_engines(args: Any, engines: Iterable[Any]) -> None:
     """Protect the control calls to external engines. A Ray actor runs this before the caller's next call."""
-    addresses = getattr(args, "rollout_external_engine_addrs", None)
-    if not addresses or global_rank() != 0:
+    if global_rank() != 0 or not (endpoints := engine_endpoints(args)):
         return
     for engine in engines:
         if hasattr(engine, "__ray_call__"):
-            engine.__ray_call__.remote(_protect_engine, outage_limit_s())
+            engine.__ray_call__.remote(_protect_engine, endpoints)
     module: Any = sys.modules.get("miles.utils.http_utils")  # later releases call from the trainer's process
     provider = getattr(module, "GeneralHttpClientProvider", None)
     if provider is not None and not hasattr(provider, "unprotected_client"):
         provider.unprotected_client = provider.client
-        provider.client = staticmethod(lambda: _protected(provider.unprotected_client(), module.httpx, addresses))
-
-
-def _protect_engine(engine: Any, limit_s: float) -> None:
-    for kind in type(engine).__mro__:
-        module: Any = sys.modules.get(kind.__module__)
-        if "requests" in sys.modules and getattr(module, "requests", None) is sys.modules["requests"]:
-            module.requests = _Requests(module.requests, limit_s)
-
-
-class _Requests:
-    """Replaces the library `requests` in one module."""
-
-    def __init__(self, requests: Any, limit_s: float) -> None:
-        self._requests = requests
-        self._limit_s = limit_s
-        self.get, self.post = partial(self._send, "GET"), partial(self._send, "POST")
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._requests, name)
-
-    def _send(self, method: str, url: str, *, timeout: Any = None, **options: Any) -> Any:
-        requests, errors = self._requests, self._requests.exceptions
-        if timeout is not None:  # a health check must stay able to fail
-            return requests.request(method, url, timeout=timeout, **options)
-        transient = errors.ConnectionError, errors.Timeout, errors.ChunkedEncodingError, errors.HTTPError
-
-        def attempt() -> Any:
-            with requests.Session() as session:
-                session.get_adapter(url).init_poolmanager(1, 1, socket_options=SOCKET_OPTIONS)
-                response = session.request(method, url, timeout=(CONNECT_S, None), **options)
-            if _is_unavailable(response):
-                raise errors.HTTPError(f"HTTP {response.status_code}: {response.text[:500]}", response=response)
-            return response
-
-        return Outage(f"the router at {url}", self._limit_s).retry(attempt, lambda error: isinstance(error, transient))
+        provider.client = staticmethod(lambda: _protected(provider.unprotected_client(), endpoints))
 
 
 def protect_rollouts(args: Any, framework: str = "slime") -> None:
-    """Protect the httpx client with which this process of slime or miles generates and aborts."""
+    """Protect the httpx clients with which this process of slime or miles generates and aborts."""
     module: Any = sys.modules.get(f"{framework}.utils.http_utils")
-    if (client := getattr(module, "_http_client", None)) is not None:
-        _protected(client, module.httpx, [f"{args.sglang_router_ip}:{args.sglang_router_port}"])
+    client = getattr(module, "_http_client", None)
+    if client is None or isinstance(client._transport, _Transport):  # noqa: SLF001
+        return
+    endpoints = engine_endpoints(args)  # aborts go there, past the framework's own router
+    others = endpoints[0].urls[1:] if endpoints else ()  # rollouts may bypass it too, as ours is its only worker
+    endpoints.append(_endpoint(f"{args.sglang_router_ip}:{args.sglang_router_port}", *others))
+    _protected(client, endpoints)
+    for actor in getattr(module, "_post_actors", ()):  # those of --use-distributed-post
+        actor.__ray_call__.remote(_protect_poster, endpoints)
 
 
-def _protected(client: Any, httpx: Any, addresses: Iterable[str]) -> Any:
+def _protect_engine(engine: Any, endpoints: list[Endpoint]) -> None:
+    for kind in type(engine).__mro__:
+        module: Any = sys.modules.get(kind.__module__)
+        if "requests" in sys.modules and getattr(module, "requests", None) is sys.modules["requests"]:
+            module.requests = _Requests(module.requests, endpoints)
+
+
+def _protect_poster(actor: Any, endpoints: list[Endpoint]) -> None:
+    _protected(actor._client, endpoints)  # noqa: SLF001
+
+
+def _protected(client: Any, endpoints: list[Endpoint]) -> Any:
     if not isinstance(original := client._transport, _Transport):  # noqa: SLF001
-        client._transport = _Transport(original, httpx, addresses)  # noqa: SLF001
+        httpx = sys.modules[type(client).__module__.partition(".")[0]]
+        client._transport = _Transport(original, httpx, endpoints)  # noqa: SLF001
     return client
 
 
@@ -90,38 +97,106 @@ def _is_unavailable(response: Any) -> bool:
     return bool(response.status_code == 503 and response.headers.get("X-Should-Retry") != "false")
 
 
+def _origin(url: str) -> tuple[str | None, int]:
+    parts = urlsplit(url)
+    return parts.hostname, parts.port or (443 if parts.scheme == "https" else 80)
+
+
+class _Attempts:
+    """Takes one request from router to router.
+
+    All requests share the endpoint's limit, because the frameworks repeat some failed calls 60 times.
+    """
+
+    def __init__(self, endpoint: Endpoint, url: str) -> None:
+        self._endpoint = endpoint
+        self._router = endpoint.url
+        self._path = urlsplit(url)._replace(scheme="", netloc="").geturl()
+        self._failures = 0
+
+    @classmethod
+    def of(cls, endpoints: list[Endpoint], url: str) -> _Attempts | None:
+        return next((cls(each, url) for each in endpoints if _origin(url) in map(_origin, each.urls)), None)
+
+    @property
+    def url(self) -> str:
+        return self._router + self._path
+
+    def ends_with(self, response: Any) -> bool:
+        if _is_unavailable(response):
+            return not self.allows_retry(f"HTTP {response.status_code}: {response.text[:500]}")
+        self._endpoint.answered = self._router
+        self._endpoint.outage.end()
+        return True
+
+    def allows_retry(self, failure: str) -> bool:
+        endpoint, failed = self._endpoint, self._router
+        self._router = endpoint.after(failed)
+        self._failures += 1
+        if (waits := self._failures - len(endpoint.urls)) >= 0:
+            # A request that always fails must end, although others get through.
+            return endpoint.outage.allows_retry(failure) and waits * PAUSE_S < endpoint.outage.limit_s
+        if failed == endpoint.url:  # new requests need not find that out again
+            endpoint.answered = self._router
+            logging.getLogger("patchswarm").warning("%s: %s; trying the router at %s", failed, failure, self._router)
+        return True
+
+
+class _Requests:
+    """Replaces the library `requests` in one module."""
+
+    def __init__(self, requests: Any, endpoints: list[Endpoint]) -> None:
+        self._requests = requests
+        self._endpoints = endpoints
+        self.get, self.post = partial(self._send, "GET"), partial(self._send, "POST")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._requests, name)
+
+    def _send(self, method: str, url: str, *, timeout: Any = None, **options: Any) -> Any:
+        requests, errors, attempts = self._requests, self._requests.exceptions, _Attempts.of(self._endpoints, url)
+        if attempts is None or timeout is not None:  # a health check must stay able to fail
+            return requests.request(method, url, timeout=timeout, **options)
+        while True:
+            try:
+                with requests.Session() as session:
+                    session.get_adapter(attempts.url).init_poolmanager(1, 1, socket_options=SOCKET_OPTIONS)
+                    response = session.request(method, attempts.url, timeout=(CONNECT_S, None), **options)
+            except (errors.ConnectionError, errors.Timeout, errors.ChunkedEncodingError) as error:
+                if not attempts.allows_retry(str(error)):
+                    raise
+            else:
+                if attempts.ends_with(response):
+                    return response
+            time.sleep(PAUSE_S)
+
+
 class _Transport:
     """An httpx transport. Requests to other addresses, and those with a timeout, go to the `original` one."""
 
-    def __init__(self, original: Any, httpx: Any, addresses: Iterable[str]) -> None:
+    def __init__(self, original: Any, httpx: Any, endpoints: list[Endpoint]) -> None:
         self._original = original
-        self._transient = httpx.TransportError
+        self._httpx = httpx
+        self._endpoints = endpoints
         self._own = httpx.AsyncHTTPTransport(limits=httpx.Limits(), socket_options=SOCKET_OPTIONS, trust_env=False)
-        urls = (httpx.URL(each if "://" in each else f"http://{each}") for each in addresses)
-        self._outages = {url.netloc: Outage(f"the router at {url}", outage_limit_s()) for url in urls}
 
     async def handle_async_request(self, request: Any) -> Any:
-        outage, timeouts = self._outages.get(request.url.netloc), request.extensions.get("timeout", {})
-        if outage is None or timeouts.get("read") is not None:
+        attempts, timeouts = _Attempts.of(self._endpoints, str(request.url)), request.extensions.get("timeout", {})
+        if attempts is None or timeouts.get("read") is not None:
             return await self._original.handle_async_request(request)
         request.extensions["timeout"] = {**timeouts, "connect": CONNECT_S}
-        attempts = itertools.count()
-
-        def may_retry(failure: str) -> bool:  # a request that always fails must end, although others get through
-            return outage.allows_retry(failure) and next(attempts) * PAUSE_S < outage.limit_s
-
         while True:
+            request.url = self._httpx.URL(attempts.url)
+            request.headers["Host"] = request.url.netloc.decode()  # /workers answers with it, and aborts go there
             try:
                 response = await self._own.handle_async_request(request)
-                await response.aread()
-            except self._transient as error:
-                if not may_retry(repr(error)):
+                if response.is_error or "text/event-stream" not in response.headers.get("Content-Type", ""):
+                    await response.aread()
+            except self._httpx.TransportError as error:
+                if not attempts.allows_retry(repr(error)):
                     raise
             else:
-                if not _is_unavailable(response):
-                    outage.end()
-                    return response
-                if not may_retry(f"HTTP {response.status_code}: {response.text[:500]}"):
+                if attempts.ends_with(response):
                     return response
             await asyncio.sleep(PAUSE_S)
 

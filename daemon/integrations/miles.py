@@ -6,13 +6,14 @@ import contextlib
 import http.client
 import importlib
 import json
+import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from ..trainer.slime.format import number_of
 from . import slime
-from .framework_http import protect_rollouts
+from .framework_http import engine_endpoints, protect_rollouts
 from .settings import global_rank
 from .slime import wait_for_weights
 
@@ -27,6 +28,12 @@ def data_source(args: Any, kind: Callable[[Any], Any] | None = None) -> Any:
     It returns `kind(args)`, or else miles's default source. miles calls this hook in its rollout process before the
     first request, whichever function generates.
     """
+    for endpoint in engine_endpoints(args):
+        endpoint.checked()
+    for option in ("use_session_server", "use_miles_router"):  # no hook runs in these processes
+        if getattr(args, option, False):
+            message = "with --%s, rollouts neither wait out an outage of the router nor move to another router"
+            logging.getLogger("patchswarm").warning(message, option.replace("_", "-"))
     if args.sglang_router_ip and args.sglang_router_port:
         importlib.import_module("miles.utils.http_utils").init_http_client(args)  # some releases do it only later
         protect_rollouts(args, "miles")

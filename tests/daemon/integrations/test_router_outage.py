@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from ctypes import CDLL
 from functools import partial
 from types import SimpleNamespace
@@ -18,8 +19,10 @@ from aiohttp.test_utils import RawTestServer
 from daemon.nodes import free_port
 from daemon.single import until
 from support import hosts
+from support.certificates import write_certificate
 
 from patchswarm.daemon.client import keepalive
+from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint, framework_http
 from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
 from patchswarm.daemon.trainer import outage
@@ -88,9 +91,11 @@ async def clients(router, monkeypatch):
         module = SimpleNamespace(httpx=httpx, _http_client=slime, GeneralHttpClientProvider=provider)
         for name in ("slime", "miles"):
             monkeypatch.setitem(sys.modules, f"{name}.utils.http_utils", module)
-        actor = SimpleNamespace(__ray_call__=SimpleNamespace(remote=lambda call, *more: call(engine, *more)))
-        framework_http.protect_engines(SimpleNamespace(rollout_external_engine_addrs=[router.url]), [actor])
-        framework_http.protect_rollouts(SimpleNamespace(sglang_router_ip="127.0.0.1", sglang_router_port=router.port))
+        actor = SimpleNamespace(__ray_call__=SimpleNamespace(remote=lambda call, *more: call(engine, *deepcopy(more))))
+        args = SimpleNamespace(sglang_router_ip="127.0.0.1", sglang_router_port=router.port)
+        args.rollout_external_engine_addrs = [router.url]
+        framework_http.protect_engines(args, [actor])
+        framework_http.protect_rollouts(args)
         yield [
             partial(generate, Endpoint.of(router.url, "", None, 60)),
             partial(post, lambda: slime),
@@ -174,9 +179,7 @@ async def test_a_port_with_another_protocol_fails_at_once(problem, tmp_path):
 
     tls = None
     if "TLS" in problem:
-        command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=router -keyout key -out cert"
-        await asyncio.to_thread(subprocess.run, command.split(), cwd=tmp_path, check=True)
-        (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(tmp_path / "cert", tmp_path / "key")
+        (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*write_certificate(tmp_path / "router"))
     async with await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls), asyncio.timeout(20):
         with pytest.raises(RolloutError, match=problem):
             await generate(Endpoint.of(f"127.0.0.1:{port}", "", None, 60), 0)
@@ -210,6 +213,33 @@ async def test_running_requests_move_to_another_router_once_and_later_ones_stay_
             assert await call(20) == second.seen[-1] != first.seen[-1]
             second.refusals = [503]
             assert await call(21) == first.seen[-1]
+
+
+async def test_slime_and_miles_go_on_while_either_router_is_down(monkeypatch):
+    monkeypatch.setenv("PATCHSWARM_RETRY_S", "0")
+    monkeypatch.setenv("PATCHSWARM_ROUTERS", (second := Router()).url)
+    async with second, Router() as first, clients(first, monkeypatch) as (_, *calls):
+        first.open.clear()
+        answers = send(calls)
+        await until(lambda: len(first.seen) == 3)
+        await first.aclose()
+        assert await answers == [0, 1, 2]
+        first.open.set()
+        async with first:
+            assert await send(calls, 3) == sorted(second.seen[3:]) == [3, 4, 5]
+            await second.aclose()
+            assert await send(calls, 6) == sorted(first.seen[3:]) == [6, 7, 8]
+    with pytest.raises(BadInputError, match="has 2 addresses"):
+        framework_http.protect_engines(SimpleNamespace(rollout_external_engine_addrs=[first.url, second.url]), [])
+
+
+def test_miles_says_at_the_start_what_is_not_covered_or_does_not_answer(monkeypatch, caplog):
+    args = SimpleNamespace(sglang_router_ip=None, use_session_server="v2", rollout_external_engine_addrs=[Router().url])
+    data_source(args, vars)
+    assert [each.partition(",")[0] for each in caplog.messages] == ["with --use-session-server"]
+    monkeypatch.setenv("PATCHSWARM_REQUIRE_ROUTER", "1")
+    with pytest.raises(RolloutError, match="no router answers"):
+        data_source(args, vars)
 
 
 @pytest.mark.extended
