@@ -220,6 +220,8 @@ class UpdateCalls:
         late += f": the engine has {has}"
         if why := (self._gate.restarting and self._gate.blocked) or self._delay():
             raise UpdateTimeoutError(f"{late}; {why}", remedy="try again, or see patchswarm fleet")
+        if step_of(label, SLIME) == 0:
+            raise UpdateTimeoutError(late, remedy=f"publish the trainer's --hf-checkpoint with --label {label[:80]}")
         raise UpdateTimeoutError(late)
 
     def _answers(self, waiting: _Waiting, applied: Applied) -> bool:

@@ -72,7 +72,7 @@ PASSING: Final = (
 """Errors that are retried at the next poll."""
 _ASK_FLEET_S: Final = 1.0
 _SLIME_BASE: Final = "weight_v000000"
-"""What slime and miles ask for when they start or resume. It has no folder."""
+"""What slime and miles ask for at each start. It has no folder, and a resume usually changes its weights."""
 
 What = Literal["watching", "waiting", "retrying", "skipped", "published", "refused", "warning"]
 
@@ -282,9 +282,12 @@ class Watcher:
             return False
         label, options = awaited.path.name, self._options
         folder = next((each for each in reversed(seen) if options.label_of(each.name) == label), None)
-        if not (await asyncio.to_thread(self._is_unchanged, folder) if folder else label == _SLIME_BASE):
-            return False
         waits = f"an update call waits for {awaited.path}"
+        if folder is None and label == _SLIME_BASE:
+            remedy = f"publish the trainer's --hf-checkpoint with --label {label}"
+            self._say_once("", "waiting", f"{waits}, but does not say which weights those are; {remedy}")
+        if folder is None or not await asyncio.to_thread(self._is_unchanged, folder):
+            return False
         if not awaited.has_majority:
             remedy = f"if the trainer has resumed, publish those weights with --label {label}"
             self._say_once("", "waiting", f"{waits} at only {awaited.hosts} of {awaited.total} hosts; {remedy}")
@@ -307,23 +310,18 @@ class Watcher:
         done = self._record.history.get(folder.name)
         return bool(now and done and done.outcome != "refused" and not is_rewritten(now, done, latest=False))
 
-    async def _publish_again(self, folder: FolderState | None, label: str, versions: Sequence[VersionInfo]) -> None:
-        """A delta applies only to its predecessor, so its weights come from the stream's history, as the base's do."""
-        if folder and not folder.delta:
+    async def _publish_again(self, folder: FolderState, label: str, versions: Sequence[VersionInfo]) -> None:
+        """A delta applies only to its predecessor, so its weights come from the stream's history."""
+        if not folder.delta:
             result, source = await self._send(folder, label), folder.name
         elif earlier := next((each for each in versions if each.label == label), None):
             result = await self._client.rollback(self._options.stream, earlier.version, label=label)
             source = f"version {earlier.version}"
         else:
             raise BadInputError("no version has its label", remedy=f"publish those weights with --label {label}")
-        if folder:
-            self._record.finish(
-                folder.name, _done(folder, outcome="published", epoch=result.epoch, version=result.version)
-            )
-        else:
-            source += f"; if --hf-checkpoint has changed, stop the run and publish that with --label {label}"
+        self._record.finish(folder.name, _done(folder, outcome="published", epoch=result.epoch, version=result.version))
         self._say(Event("warning", f"warning: the trainer has asked for {label}, so the fleet returns to {source}"))
-        self._say_published(folder.name if folder else label, result)
+        self._say_published(folder.name, result)
 
     # -- selecting ------------------------------------------------------------------------------------------
 

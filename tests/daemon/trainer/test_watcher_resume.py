@@ -31,13 +31,15 @@ async def cluster(root, monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def calling(cluster):
+async def calling(cluster, on_event=None):
     """Yield an engine, and a function that makes an update call while a watcher runs and returns its version."""
 
     async def call(path, **body):
         answer = asyncio.create_task(gateway.ask(path, body))
         while not (await asyncio.wait([answer], timeout=0.05))[0]:
-            await cluster.watch()
+            for event in await cluster.watch():
+                if on_event:
+                    await on_event(event)
         assert answer.result().status == 200, answer.result().body
         return answer.result().json()["version"]
 
@@ -73,20 +75,25 @@ async def test_an_unchanged_folder_is_served_again_and_the_new_runs_steps_follow
     assert cluster.labels() == [f"step_{step}" for step in (1, 2, 3, 4, 2, 3, 4, 5, 3)]
 
 
-async def test_slime_starts_again_from_its_base(cluster, root):
+async def test_slime_resumes_from_its_export_and_never_from_the_old_base(cluster, root):
     base, random = checkpoints.model(layers=1, width=32), np.random.default_rng(0)
 
     def files(tensors, name):
         return {**read_tree(checkpoints.write(root / name, tensors)), "weights.txt": b"0"}
 
+    async def publish_base(event):
+        if "publish the trainer's --hf-checkpoint with --label weight_v000000" in event.text:
+            await cluster.publish(files(base, "export"), label="weight_v000000")
+
     await cluster.publish(files(base, "base"), label="weight_v000000")
-    async with calling(cluster) as (_, call):
+    async with calling(cluster, publish_base) as (_, call):
         for first in (1, 3):
             for folder in cluster.output.iterdir():
                 shutil.rmtree(folder)
             trainer = Trainer(cluster.output, {name: each.data.tobytes() for name, each in base.items()})
             assert await call("/pull_weights", source_dir=str(cluster.output), target_version=0) == first
-            tensors = checkpoints.stepped(base, random)
+            assert await cluster.served("host", first) == files(base, f"start-{first}")
+            base = tensors = checkpoints.stepped(base, random)
             trainer.publish({name: each.data.tobytes() for name, each in tensors.items()})
             assert await call("/pull_weights", source_dir=str(cluster.output), target_version=1) == first + 1
             assert await cluster.served("host", first + 1) == files(tensors, f"truth-{first}")
@@ -110,7 +117,7 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
 
     assert await after_report(cluster.output / "step_1", latest=1) == ""
     assert "which is not in" in await after_report(root / "step_1")
-    assert "publish those weights with --label" in await after_report(cluster.output / "weight_v000000")
+    assert "--hf-checkpoint with --label" in await after_report(cluster.output / "weight_v000000")
     await cluster.join("other")
     assert "only 1 of 2 hosts" in await after_report(cluster.output / "step_1")
     shutil.rmtree(cluster.output / "step_2")
@@ -118,10 +125,6 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
     assert "only 1 of 2 hosts" in await after_report(cluster.output / "step_1")
     await cluster.join("third")
     assert "published step_1 as version 3" in await after_report(cluster.output / "step_1", node="third")
-    for label in "weight_v000000", "weight_v000001":
-        await cluster.publish(model(1), label=label)
-    await after_report("weight_v000000", 5)
-    assert "version 4; if --hf-checkpoint has changed" in await after_report("weight_v000000", 5, "third")
 
 
 def test_a_path_that_does_not_exist_here_is_compared_by_its_end(tmp_path):
