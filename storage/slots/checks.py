@@ -21,6 +21,7 @@ from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, VerifyStoppe
 from ..files import Files
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .disk.directories import Directory
+from .disk.page_cache import write_back
 from .disk.state import Phase, write_layout
 from .doubts import ANYWHERE, Damage, Exposure
 from .inventory import Slot, SlotInventory, shown
@@ -214,6 +215,10 @@ class SlotVerifier:
 
     def mark_proven(self, slot: Slot) -> Slot:
         """Record that every block of a slot matches its digest. A suspect or withdrawn slot is then served again."""
+        if self._directories.is_durable and (slot.suspect or slot.withdrawn) and not slot.twin:
+            # A repair may have written to it, even before a restart. The checks below notice a missing file.
+            with self._glance(slot) as mapped, suppress(FileNotFoundError, NotADirectoryError):
+                write_back(self._files, mapped.directory, mapped.layout)
         with self._lock:
             found = self._inventory.get(slot)
             if found in self._directories.vanished():

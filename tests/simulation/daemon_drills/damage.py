@@ -50,6 +50,18 @@ def a_damaged_slot_is_withdrawn_doubted_and_repaired(s, on_demand):
 
 
 @drill()
+def a_repair_outlasts_a_power_cut(s):
+    s.publish(2)
+    host = s.host_without_a_snapshot()
+    s.damage(host, slot_files(host))
+    host.disk.sync()
+    assert [(each.bad, each.left) for each in s.call(host, "verify", STREAM, repair=True)] == [(2, 0)]
+    s.lose(s.head)
+    s.reboot(host)
+    assert s.read(host) == 2, host.failure
+
+
+@drill()
 def hashing_on_read_and_the_scrubber_find_silent_damage(s):
     s.publish()
     lazy = s.host(settings='verify = "on_read"\n', on_demand=False)
