@@ -8,7 +8,7 @@ import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -42,7 +42,7 @@ from ...protocol.wire.serialization import pack
 from ...protocol.wire.signatures import object_digest
 from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, NoSpaceError, StorageError
 from ..config.schema import Config
 from ..fence.claims import Fence
 from ..pki.enrollment import Issuer
@@ -194,7 +194,8 @@ class SwarmDriver:
             except ProtocolError as error:
                 _log.warning("catalog holds an object that does not verify", kind=kind.name, reason=str(error))
         if not self.swarm.gossip.awaits_stream_record:  # a damaged catalog may have lost only that
-            self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
+            with suppress(NoSpaceError):  # the catalog completes it later
+                self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
         for effect in self.swarm.effects():
             if not isinstance(effect, Persist | Forget):
                 self._run_effect(effect)

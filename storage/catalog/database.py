@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from ...protocol.ids import short
 from ...protocol.wire.messages import ObjectKind
-from ..errors import CatalogError, NoSpaceError, NotNewerError, StorageError
+from ..errors import CatalogError, NoSpaceError, NotNewerError
 from ..files import Files, make_folders
 from .signed_log import FORGOTTEN, SETTING, Entry, SignedLog
 
@@ -65,6 +65,7 @@ class Catalog:
         self.path = path
         self._log_limit = _LOG_BYTES
         self._log_due = False  # it has to be written anew before anything is appended
+        self._forgotten: dict[bytes, bool] = {}  # objects still to be deleted, and whether the log says so yet
         self._files = files or Files()
         self._lock = threading.RLock()
         make_folders(self._files, path.parent)
@@ -125,6 +126,7 @@ class Catalog:
             return
         logged = self._log.read()
         known = {each.key: each for each in self._entries()}
+        self._forgotten = {name: True for name in sorted(self._log.forgotten) if (False, name) in known}
         # A setting that the log has another value of was not on the device yet when the machine stopped.
         lost = [
             each
@@ -150,7 +152,8 @@ class Catalog:
         """What the log has to say: everything but node records, of which each node signs a new one when it is asked."""
         objects = self._read("SELECT kind, digest, data FROM objects WHERE kind != ?", (int(ObjectKind.NODE),))
         settings = self._read("SELECT key, value FROM settings")
-        return [Entry(*row) for row in objects] + [Entry(SETTING, key.encode(), value) for key, value in settings]
+        entries = [Entry(FORGOTTEN, row[1]) if row[1] in self._forgotten else Entry(*row) for row in objects]
+        return entries + [Entry(SETTING, key.encode(), value) for key, value in settings]
 
     def _rewrite_log(self, log: SignedLog) -> None:
         self._log_due = True
@@ -158,35 +161,40 @@ class Catalog:
             self._log_limit = 2 * log.replace(self._entries()) + _LOG_BYTES
         self._log_due = False
 
-    def _note(self, entries: Iterable[Entry], *, durable: bool) -> None:
-        """Say something in the log. Called with the lock held."""
-        said = list(entries)
-        if self._log is None or not said:
+    @contextmanager
+    def _logging(self, entries: Sequence[Entry], *, durable: bool) -> Iterator[None]:
+        """Append to the log, and take the entries out again if that or the body fails. Needs the lock."""
+        if self._log is None or not entries:
+            yield
             return
         if self._log_due or self._log.size_bytes > self._log_limit:
             self._rewrite_log(self._log)
         with self._told():
-            self._log.append(said, sync=durable)
+            start = self._log.end()
+            try:
+                self._log.append(entries, sync=durable)
+                yield
+            except Exception:
+                try:
+                    self._log.truncate(start)
+                except OSError:
+                    self._log_due = True
+                raise
 
     @contextmanager
     def _noted(self, entries: Sequence[Entry]) -> Iterator[sqlite3.Connection]:
         """A transaction of what the log says first, which makes it durable; taken back there when it fails."""
         with self._lock:
-            self._note(entries, durable=True)
-            try:
-                with self._write(durable=self._log is None or not entries) as database:
-                    yield database
-            except Exception:  # raised again below, once the log has taken back what the catalog did not get
-                with suppress(StorageError):
-                    self._note([Entry(FORGOTTEN, each.name) for each in entries if each.what != SETTING], durable=True)
-                raise
+            if self._forgotten:  # or a restart could find a failed version beside the one that took its number
+                self.forget(())
+            with self._logging(entries, durable=True), self._write(durable=not (self._log and entries)) as database:
+                yield database
 
     # signed objects
 
     def put_objects(self, items: Iterable[tuple[ObjectKind, bytes, bytes]]) -> None:
         """Keep signed objects, given as (kind, digest, data): all of them durable when this returns, or none."""
         with self._lock:
-            # Only new ones: a failure takes its objects out of the log, which may hold the only durable copy.
             rows = [(int(kind), digest, data) for kind, digest, data in items if not self._holds(digest)]
             if not rows:
                 return
@@ -196,21 +204,33 @@ class Catalog:
                 )
 
     def _holds(self, digest: bytes) -> bool:
-        return bool(self._read("SELECT 1 FROM objects WHERE digest = ?", (digest,)))
+        return digest not in self._forgotten and bool(self._read("SELECT 1 FROM objects WHERE digest = ?", (digest,)))
 
     def objects(self) -> list[tuple[ObjectKind, bytes, bytes]]:
         """All signed objects, as (kind, digest, data)."""
-        rows = self._read("SELECT kind, digest, data FROM objects")
-        return [(ObjectKind(kind), digest, data) for kind, digest, data in rows]
+        with self._lock:
+            rows = self._read("SELECT kind, digest, data FROM objects")
+            return [(ObjectKind(kind), digest, data) for kind, digest, data in rows if digest not in self._forgotten]
 
     def forget(self, digests: Iterable[bytes], *, durable: bool = False) -> None:
-        """Drop signed objects."""
-        gone = list(digests)
+        """Drop signed objects. If this fails, it is completed before another object or setting is stored.
+
+        With `durable`, the objects that were stored last stay dropped after a restart, even if the disk is full.
+        """
         with self._lock:
-            # The log first: what is only there would come back.
-            self._note([Entry(FORGOTTEN, each) for each in gone], durable=durable)
+            gone = self._forgotten = dict.fromkeys(digests, False) | self._forgotten
+            try:
+                # The log first: what is only there would come back.
+                with self._logging([Entry(FORGOTTEN, each) for each in gone if not gone[each]], durable=durable):
+                    self._forgotten = dict.fromkeys(gone, True)
+            except NoSpaceError:
+                if durable and self._log:
+                    with self._told():
+                        self._log.forget_in_place(gone)
+                raise
             with self._write(durable=durable) as database:
                 database.executemany("DELETE FROM objects WHERE digest = ?", [(each,) for each in gone])
+            self._forgotten = {}
 
     # high-water marks
 

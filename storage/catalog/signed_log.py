@@ -14,7 +14,7 @@ catalog, which recovers them if it is lost, damaged or restored from an old back
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
@@ -76,13 +76,15 @@ class SignedLog:
         """Bytes of the log, once something was appended or replaced."""
         self.is_whole = False
         """Whether `read` came to the end of the file; where it did not, what is appended is not read later."""
+        self.forgotten: set[bytes] = set()
+        """The objects that `read` left out. It is empty unless the log is whole, because they may have come back."""
 
     def read(self) -> dict[tuple[bool, bytes], Entry]:
         """What the log says, forgotten objects left out; up to the first damaged entry. Nothing when there is none.
 
         Raises CatalogError for a log of a later format.
         """
-        self.is_whole = False
+        self.is_whole, self.forgotten = False, set()
         if not exists(self._files, self.path):
             return {}
         data = read_file(self._files, self.path, limit=_MOST_BYTES)
@@ -93,6 +95,8 @@ class SignedLog:
         entries = decode_log(data)
         self.is_whole = data == encode_log(entries)
         found = {entry.key: entry for entry in entries}
+        if self.is_whole:
+            self.forgotten = {entry.name for entry in found.values() if entry.what == FORGOTTEN}
         return {key: entry for key, entry in found.items() if entry.what != FORGOTTEN}
 
     def replace(self, entries: Iterable[Entry]) -> int:
@@ -104,16 +108,44 @@ class SignedLog:
         return len(data)
 
     def append(self, entries: Iterable[Entry], *, sync: bool) -> None:
-        """Add to the log; durable with `sync`. Raises NoSpaceError; what was written in part is overwritten then."""
+        """Add to the log; durable with `sync`. Raises NoSpaceError, and may then have added some entries."""
         data = b"".join(framed(pack(each)) for each in entries)
         with named(self.path):
-            if self._fd < 0:
-                self._fd = self._files.open_write(self.path)
-                self.size_bytes = self._files.fstat(self._fd).st_size
-            write_at(self._files, self._fd, memoryview(data), self.size_bytes)
+            start = self.end()
+            write_at(self._files, self._fd, memoryview(data), start)
             self.size_bytes += len(data)
             if sync:
                 self._files.sync(self._fd)
+
+    def end(self) -> int:
+        """Open the file if necessary, and return the offset of the next entry."""
+        if self._fd < 0:
+            with named(self.path):
+                self._fd = self._files.open_write(self.path)
+            self.size_bytes = self._files.fstat(self._fd).st_size
+        return self.size_bytes
+
+    def truncate(self, size_bytes: int) -> None:
+        """Durably drop what was appended since `end` returned this size. It needs no free space. Raises OSError."""
+        self.size_bytes = size_bytes
+        self._files.truncate(self._fd, size_bytes)
+        self._files.sync(self._fd)
+
+    def forget_in_place(self, names: Container[bytes]) -> None:
+        """Overwrite those of these objects that end the log with their deletions, which are shorter. Raises OSError."""
+        data = read_file(self._files, self.path, limit=_MOST_BYTES)
+        entries, deletions = decode_log(data), list[Entry]()
+        if data != encode_log(entries):
+            return
+        while entries and entries[-1].what not in (SETTING, FORGOTTEN) and entries[-1].name in names:
+            deletions.append(Entry(FORGOTTEN, entries.pop().name))
+        if deletions:
+            self.end()
+            self.size_bytes = len(encode_log(entries))
+            try:
+                self.append(deletions, sync=False)
+            finally:
+                self.truncate(self.size_bytes)
 
     def close(self) -> None:
         """Close the file."""

@@ -8,6 +8,7 @@ from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.upkeep import retention
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.catalog.signed_log import SignedLog
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.slots import writer
 from patchswarm.storage.slots.disk.journal import Journal
@@ -35,7 +36,7 @@ BUGS = {
     "is not synced, and is renamed": (ON_HEAD, (files.Files, "sync", nothing)),
     "was not synced": (ON_HEAD, (files, "sync_folder", nothing)),
     "signed with unsynced chunks": (ON_HEAD, (ChunkStore, "sync", nothing)),
-    "had synced its record": (ON_HEAD, (Catalog, "_note", nothing)),
+    "had synced its record": (ON_HEAD, (SignedLog, "append", nothing)),
     "does not sync its mark": (ON_HEAD, (Catalog, "_write", unsynced)),
     "after a write to its slot": (ON_HEAD, (Journal, "sync", nothing)),
     "after its commit": (SHARDED, (writer, "write_back", nothing)),

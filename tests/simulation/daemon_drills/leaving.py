@@ -26,6 +26,7 @@ def a_trainer_node_leaves_only_when_its_newest_part_is_copied(s):
     fill_disk(host)
     s.trainer.model.reshape()  # the head would keep a copy of an ordinary step
     s.publish(share=0.6)
+    s.sleep(0.1)  # until the node has stored the version's records, it refuses for another reason
     for _ in ("running", "stopped"):
         assert not s.leaves(node)
         assert "only copy" in node.failure

@@ -4,7 +4,7 @@ import os
 from functools import partial
 
 from daemon_simulator import experiments
-from daemon_simulator.scenario import STREAM
+from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
 
@@ -27,6 +27,29 @@ def a_lone_head_loses_power_or_room_in_a_publish(s):
         assert version or s.history.latest == s.history.owed, "a publish that failed has made a version"
     s.reboot(s.head)
     s.expect(s.head, s.publish())
+
+
+@drill("then_a_reboot", False, has_ram=False)
+@drill("then_a_publish", True, has_ram=False)
+@drill("sharded", False, kind=Kind.SHARDED)
+def a_publish_fails_on_a_disk_where_deleting_frees_nothing(s, publishes_again):
+    def exhaust(machine):
+        machine.disk.capacity_bytes = 0
+
+    s.publish(2)
+    for version in s.sweep(s.head, s.try_to_publish, exhaust, 1, ("commit", "create .patchswarm-slot")):
+        if not publishes_again:
+            s.cut_power(s.head)
+        s.fleet.heal()
+        if publishes_again:
+            s.expect(s.head, s.history.owed)
+            assert s.try_to_publish(), s.trainer.failure
+            s.reboot(s.head)
+        s.sleep(2)
+        assert s.head.status().head.version == max(s.history.acknowledged), version
+        steps = {(each.version, each.target) for each in s.fleet.audit.of[s.head].patches()}
+        assert len(steps) == len(dict(steps)), "a number has two manifests"
+    assert s.try_to_publish(), s.trainer.failure
 
 
 @drill(has_ram=False)

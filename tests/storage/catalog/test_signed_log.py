@@ -243,3 +243,47 @@ def test_a_failed_write_does_not_take_back_what_an_earlier_one_made_durable(cata
         catalog.put_objects([signed(2), signed(3)])
     logged = SignedLog(log_path(path), Files()).read().values()
     assert {each.data for each in logged if each.what != SETTING} == {b"object 1", b"object 2"}
+
+
+class Capped(Files):
+    """No file grows beyond `limit`, and SQLite commits nothing, while that is set."""
+
+    limit = None
+
+    def pwrite(self, fd, data, offset):
+        if self.limit is not None and not (data := data[: max(self.limit - offset, 0)]):
+            raise OSError(errno.ENOSPC, "no space")
+        return super().pwrite(fd, data, offset)
+
+    def commit(self, database):
+        if self.limit is not None:
+            raise NoSpaceError("no space left")
+        super().commit(database)
+
+
+@pytest.mark.parametrize("room", [0, 60, 110, 1000])
+@pytest.mark.parametrize("was_stored", [False, True])
+def test_what_failed_on_a_full_disk_does_not_return_after_a_restart(catalog, path, room, was_stored):
+    catalog.close()
+    full, failed = Catalog(path, files := Capped()), [signed(3), signed(4)]
+    full.put_objects(failed if was_stored else [])
+    files.limit = log_path(path).stat().st_size + room
+    with pytest.raises(NoSpaceError):
+        full.put("base/1", b"other")
+    with pytest.raises(NoSpaceError):
+        full.forget([name for _, name, _ in failed], durable=True) if was_stored else full.put_objects(failed)
+    full.close()
+    Catalog(path, files).close()
+    assert reopened(path)[1] == WHOLE
+
+
+def test_a_failed_deletion_is_completed_before_anything_else_is_stored(catalog, path):
+    catalog.close()
+    full = Catalog(path, files := Capped())
+    files.limit = log_path(path).stat().st_size
+    with pytest.raises(NoSpaceError):
+        full.forget([digest(b"1"), digest(b"2")], durable=True)
+    files.limit = None
+    full.put_objects([signed(2)])
+    full.close()
+    assert reopened(path)[1] == [b"/models/base", b"object 2"]
