@@ -24,6 +24,7 @@ from .cluster.control import control
 from .cluster.vouch import vouch
 from .compile import compile_kernels
 from .completion import completion
+from .connect import cause_of
 from .console import printable
 from .monitoring import fleet, status
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
@@ -54,7 +55,7 @@ class _Commands(sections.Group):
         except Exception as error:  # not swallowed: one line and an exit code say it, PATCHSWARM_DEBUG shows where
             if os.environ.get("PATCHSWARM_DEBUG"):
                 raise
-            message, code = _explain(error)
+            message, code = _explain(cause_of(error, ctx) if isinstance(error, DaemonError) else error)
             click.echo(f"error: {printable(message)}", err=True)
             ctx.exit(code)
 

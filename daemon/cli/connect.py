@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+import click
 
 from ..client.daemon_address import find_daemon
 from ..config.home import Home
+from ..errors import DaemonError, Exit, HomeError
 from ..runtime import home_holder
 
 if TYPE_CHECKING:
     from ..client.client import Client
     from ..config.schema import Config
+
+_ASKED_HOME: Final = "patchswarm.asked_home"
 
 
 def config_of(home: Home) -> Config:
@@ -29,7 +35,22 @@ def socket_of(home: Home, socket: Path | None) -> Path:
     """Return `socket`, or the home's socket if it is None. Raises HomeError."""
     if socket is None:
         config_of(home)  # a command says what is wrong with its home, instead of trying the default socket
+        if ctx := click.get_current_context(silent=True):
+            ctx.meta[_ASKED_HOME] = home.root
     return Path(find_daemon(socket, home=home.root))
+
+
+def cause_of(error: DaemonError, ctx: click.Context) -> DaemonError:
+    """Return `error`, unless the command's daemon is gone because that head was replaced."""
+    if error.exit is Exit.NOT_RUNNING and _ASKED_HOME in ctx.meta:
+        from ..pki.term import ReplacedError, refuse_if_replaced
+
+        try:
+            with contextlib.suppress(HomeError):  # another user may not read the term
+                refuse_if_replaced(ctx.meta[_ASKED_HOME])
+        except ReplacedError as replaced:
+            return replaced
+    return error
 
 
 def require_here(home: Home, socket: Path | None) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -102,6 +104,8 @@ def init(
     config = identity.init(
         home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir, mirror=mirror
     )
+    if (url := urlsplit(mirror)).scheme == "file" and not os.access(f"{unquote(url.path)}/", os.F_OK):
+        click.echo(f"warning: {mirror}: no such directory; mount it or make it before you publish", err=True)
     _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
 
 

@@ -27,6 +27,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, DaemonError, Exit, InUseError, reason
 from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.term import Term
 from patchswarm.protocol.wire.enrollment import decode_token
 
 # -- init, join, invite ----------------------------------------------------------------------------------------------
@@ -47,6 +48,22 @@ def test_a_new_head_may_use_ram_unless_its_slots_have_a_place(run, tmp_path, mon
     given = ("--slot-dir", str(tmp_path / "slots")) if place == "slot dir" else ()
     run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}", *given, home=tmp_path / "new")
     assert Config.load(Home.at(tmp_path / "new")).storage.baseline == baseline
+
+
+@pytest.mark.parametrize("folder", ["a%20b", "missing"])
+def test_init_warns_of_a_missing_mirror_directory(run, tmp_path, folder):
+    (tmp_path / "a b").mkdir()
+    options = "--site", "a", "--listen", f"127.0.0.1:{free_port()}", "--mirror", f"file://{tmp_path}/{folder}"
+    assert ("no such directory" in run("init", *options, home=tmp_path / "new").stderr) == (folder == "missing")
+
+
+def test_commands_on_a_replaced_head_say_so(run, tmp_path):
+    run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}", home=(home := tmp_path / "new"))
+    run("status", home=home, code=Exit.NOT_RUNNING)
+    Term(home).see(1)
+    for command in ("status", "peers", "fleet --stream s", "versions --stream s", "rollback --stream s --to 1"):
+        assert "was replaced" in run(*command.split(), home=home, code=Exit.REFUSED).stderr
+    run("status", "--socket", tmp_path / "other", home=home, code=Exit.NOT_RUNNING)
 
 
 def test_init_tells_a_program_the_same(run, tmp_path):
