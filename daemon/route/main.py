@@ -26,7 +26,7 @@ from ..gateway.proxy.router_stop import tag_of
 from ..runtime.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
-from ..runtime.threads import first
+from ..runtime.threads import first, ungrouped
 from ..serve.daemon import DaemonSupervisor
 from ..serve.processes import Processes
 from .api import FleetApi, Target
@@ -310,7 +310,7 @@ async def route(
     if admin_socket is None:
         require_free(*config.listen, "--listen")
     on_stop(stop, task.cancel)
-    with contextlib.suppress(asyncio.CancelledError), _ungrouped():
+    with contextlib.suppress(asyncio.CancelledError), ungrouped():
         async with AsyncClient(daemon) as client, asyncio.TaskGroup() as tasks, contextlib.AsyncExitStack() as stack:
             if home:
                 supervisor = DaemonSupervisor(Processes(), client, home, stream, None, as_json=as_json)
@@ -332,15 +332,3 @@ async def route(
             else:
                 can_drain = True
                 await _keep_haproxy(syncer, config, api_port, stopping)
-
-
-@contextlib.contextmanager
-def _ungrouped() -> Iterator[None]:
-    """Raise a task group's only error by itself."""
-    try:
-        yield
-    except ExceptionGroup as group:
-        error: Exception = group
-        while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
-        raise error from None

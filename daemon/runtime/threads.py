@@ -8,7 +8,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
@@ -165,10 +165,20 @@ async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
             for work in works:
                 tasks.create_task(work)
 
-    try:
+    with ungrouped():
         await cancellable(run())
+
+
+@contextlib.contextmanager
+def ungrouped() -> Iterator[None]:
+    """Raise the first error of a task group by itself, also from nested groups."""
+    try:
+        yield
     except BaseExceptionGroup as group:
-        raise group.exceptions[0] from None
+        error: BaseException = group
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        raise error from None
 
 
 async def owned(work: Callable[[], T], give_back: Callable[[T], None]) -> T:

@@ -25,7 +25,7 @@ from ....storage.slots.disk.relayout import make_anew
 from ....storage.space import Space
 from ....storage.verify import DIGEST_BYTES
 from ...errors.bucket import BucketError
-from ...runtime.threads import finish
+from ...runtime.threads import finish, together
 
 if TYPE_CHECKING:
     from ..bucket import Bucket
@@ -127,9 +127,4 @@ async def _each(transfer: Callable[[int], Awaitable[None]], numbers: Iterable[in
         for number in left:
             await transfer(number)
 
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            for _ in range(_TRANSFERS):
-                tasks.create_task(work())
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+    await together(work() for _ in range(_TRANSFERS))
