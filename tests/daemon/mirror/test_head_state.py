@@ -332,6 +332,24 @@ async def test_a_mirror_that_is_mounted_late_still_gives_its_tokens_and_pins(hea
             command()
 
 
+async def test_a_late_mirror_that_is_older_than_the_backup_revives_no_right(heads, root):
+    folder = heads.place.folder
+    async with heads.running() as head:
+        await head.node.service.hosts.set_witness(bytes(32).hex(), granted=True)
+    with open_catalog(heads.home) as catalog:
+        catalog.put(writer.VOUCHES, b"")
+    heads.back_up()
+    real = folder.rename(root / "real")
+    folder.mkdir()
+    async with heads.restore().running() as head:
+        await head.driver.state_barrier.save()
+    folder.rename(root / "empty")
+    real.rename(folder)
+    async with heads.running() as head:
+        await head.driver.state_barrier.save()
+        assert not head.catalog.get(writer.VOUCHES)
+
+
 async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_again(heads, root):
     backup._change_config(heads.home, {"mirror": {"url": "", "fence": False}})
     async with heads.running() as head:
