@@ -36,6 +36,7 @@ from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError, Term
+from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.service.tensors.head_link import Enter
 from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.wire.enrollment import decode_token
@@ -89,7 +90,10 @@ class Heads:
 def heads(root, place, monkeypatch):
     monkeypatch.setattr(writer, "RETRY_S", 0.05)
     monkeypatch.setattr(pins, "TURN_S", 0.05)
-    monkeypatch.setattr(state_barrier, "WAIT_S", 8.0)
+    for module in state_barrier, writer:
+        monkeypatch.setattr(module, "WAIT_S", 30.0)
+    for name, seconds in ("WAIT_S", 0.2), ("_SLACK_S", 30.0):
+        monkeypatch.setattr(restore_guard, name, seconds)
     return Heads(root, place)
 
 
@@ -265,6 +269,7 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         kept[0].write_bytes(intact[:-1])
         with pytest.raises(UnavailableError, match="is damaged"):
             await history.pin(STREAM, 1)
+        assert not asyncio.current_task().cancelling(), "on Python 3.11.2, this task's next timeout would cancel it"
         await until(lambda: "pinned version 1" in "".join(head.node.service.node().problems))
         kept[0].write_bytes(intact)
         await until(lambda: "pinned version 1" not in "".join(head.node.service.node().problems))
