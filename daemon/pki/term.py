@@ -1,8 +1,8 @@
 """Keep the term that orders the homes of one head, which all have the same keys.
 
 The home that `init` made has term 0. A restored one takes the Unix time of its first start, in microseconds, so that it
-outranks the earlier homes even if the mirror has lost their terms. While it takes over, it goes above any term that it
-meets, because a new machine's clock may be wrong. After that, a head that sees a later term is replaced for good.
+outranks the earlier homes even if the mirror has lost their terms. While it takes over, it goes above a term that
+cannot have begun since its start, because clocks may be wrong. Any other larger term replaces a head for good.
 Clocks decide only which head goes on. The claims in the mirror keep version numbers unique whatever the clocks say.
 """
 
@@ -23,8 +23,7 @@ from ..errors import HomeError, RefusedError, UnreachableError
 
 _log: Final = structlog.get_logger(__name__)
 
-TAKEOVER_S: Final = 30.0
-"""A home that has reached neither its mirror nor its fleet by then may have been given up and replaced."""
+_MAX_RAISES: Final = 8  # ends the contest of two new homes that each take the other for a predecessor
 _SPREAD_US: Final = 1000  # keeps two homes that start together from taking one term
 
 
@@ -81,6 +80,7 @@ class Term:
         self.replaced = asyncio.Event()
         self.stored = stored_term(home)
         self._began_s: float | None = None  # on the monotonic clock, if this process began the term
+        self._raises = 0
         if self.stored.replaced_by:
             self.replaced.set()
         elif self.stored.is_new and not self.stored.term:
@@ -98,7 +98,8 @@ class Term:
             return
         if term <= self.stored.term:
             self.take_over()
-        elif self.stored.is_new and self._is_predecessor(term):
+        elif self.stored.is_new and self._raises < _MAX_RAISES and self._is_predecessor(term):
+            self._raises += 1
             self.store(term=_after(term), takes_over=True)
             self._changed()
         else:
@@ -110,7 +111,7 @@ class Term:
         age_s = time.time() - (term - _SPREAD_US) / 1e6
         if self._began_s is None:
             return age_s < 0
-        return age_s < 0 or time.monotonic() - self._began_s < max(TAKEOVER_S, age_s)
+        return age_s < 0 or time.monotonic() - self._began_s < age_s
 
     def take_over(self) -> None:
         """Stop acting as a copy of the first home."""

@@ -130,8 +130,10 @@ class RestoreEvidence:
         driver, gossip = self._driver, self._gossip
         known: list[Header | Beacon] = [beacon for beacon, _ in gossip.beacons.values()]
         known += filter(None, map(gossip.head_header, gossip.streams))
-        for each in known:
-            if self._is_own(each.stream) and (each.epoch, each.version) > driver.signed_before.get(each.stream, (0, 0)):
+        for each in (each for each in known if self._is_own(each.stream)):
+            # Without a claim, earlier epochs say nothing: the stream may have been adopted since the last start.
+            claimed = driver.signed_before.get(each.stream, (gossip.streams[each.stream].epoch, -1))
+            if (each.epoch, each.version) > claimed:
                 cause = f"{driver.fence.config.url} is older than version {each.version} of {each.stream}"
                 driver.state_barrier.report_doubt(cause)
                 return False

@@ -8,6 +8,7 @@ import time
 from unittest import mock
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
     STREAM,
     a_member,
@@ -32,12 +33,14 @@ from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import NotRisingError, RefusedError, UnreachableError
 from patchswarm.daemon.fence import claims
 from patchswarm.daemon.mirror.bucket import Bucket, BucketError
-from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.term import ReplacedError, Term
 from patchswarm.daemon.publish import restore_guard
+from patchswarm.daemon.publish.context import signed
 from patchswarm.protocol.gossip.state import Gossip
-from patchswarm.protocol.wire.manifest import Route
+from patchswarm.protocol.wire.manifest import Header, Route, StreamRecord, Subject
+from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 
 # ruff: noqa: F811
@@ -183,7 +186,9 @@ async def test_a_head_whose_clock_was_ahead_can_be_replaced(homes):
     assert not await gets(old, 3)
 
 
-@pytest.mark.parametrize(("silent_s", "age_s", "goes_on"), [(5, 1, True), (100, 200, True), (100, 50, False)])
+@pytest.mark.parametrize(
+    ("silent_s", "age_s", "goes_on"), [(5, 1, False), (5, 9, True), (100, 200, True), (100, 50, False)]
+)
 def test_a_replacement_whose_clock_is_set_after_its_start_yields_only_to_a_successor(homes, silent_s, age_s, goes_on):
     home, now_s = homes.restored(), 2 * 10**9
     with mock.patch("patchswarm.daemon.pki.term.time") as clock:
@@ -192,6 +197,38 @@ def test_a_replacement_whose_clock_is_set_after_its_start_yields_only_to_a_succe
         clock.time.return_value, clock.monotonic.return_value = now_s, silent_s
         term.see(other)
     assert (term.number > other, term.replaced.is_set()) == (goes_on, not goes_on)
+
+
+async def test_a_replacement_that_was_briefly_cut_off_does_not_displace_its_successor(homes):
+    cut_off = homes.fence(homes.restored())
+    assert await gets(successor := homes.fence(homes.restored()), 1)
+    assert [await gets(each, 2) for each in (cut_off, successor)] == [False, True]
+
+
+@pytest.mark.parametrize("ahead_s", [-60, 3600])
+def test_one_of_two_replacements_that_keep_meeting_yields(homes, ahead_s):
+    first, second = (Term(homes.restored().root) for _ in range(2))
+    first.see(int(time.time() + ahead_s) * 10**6)
+    for _ in range(10):
+        second.see(first.number)
+        first.see(second.number)
+    assert first.replaced.is_set() != second.replaced.is_set()
+
+
+async def test_an_adopted_stream_casts_no_doubt_on_the_mirror(homes):
+    await homes.fence(homes.first).confirm()
+    own, other = Identity.load(home := homes.restored()), Ed25519PrivateKey.generate()
+    records = (
+        (ObjectKind.STREAM, StreamRecord(STREAM, 1, other.public_key().public_bytes_raw()), own.ca_key),
+        (ObjectKind.HEADER, Header(Subject.MANIFEST, STREAM, 1, 5, bytes(32)), other),
+    )
+    with contextlib.closing(Catalog(home.catalog)) as catalog:
+        catalog.put_objects([signed(*each) for each in records])
+    rotation.adopt(home, own, own.ca_key, STREAM)
+    async with homes.daemon(home) as head:
+        await until(lambda: not head.driver.swarm.unconfirmed())
+        assert head.driver.swarm.gossip.head_header(STREAM).version == 5
+        assert (head.driver.fence.knows_all, head.driver.state_barrier.doubt) == (True, "")
 
 
 @pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])
