@@ -30,6 +30,7 @@ from ..config.schema import Config
 from ..config.sizing import is_on_volume
 from ..config.toml import load_tables, read_text, to_toml
 from ..errors import BadInputError, HomeError, reason
+from ..mirror.state import roster
 from ..mirror.state.progress import Progress
 from ..pki.identity import Identity, load_for_start, write_token
 from ..pki.known_peers import store_peers
@@ -41,9 +42,11 @@ from .inventory import StateInventory, is_saved
 from .relocation import relocated
 
 MAX_BYTES: Final = 1 << 30
+SECRET_BYTES: Final = 1 << 20
 _PEERS: Final = "peers.json"
 """The addresses of each other node, which the signed log does not hold."""
 _MAX_PEERS: Final = 256
+_SMALL_ROSTER: Final = 2000  # 78 kB; the mirror has all members
 _LOG: Final = "catalog.signed"
 _OF_VERSIONS: Final = (ObjectKind.HEADER, ObjectKind.OPENING, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
 _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
@@ -52,7 +55,7 @@ _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "
 def create(home: Home, *, small: bool = False) -> bytes:
     """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged.
 
-    Of the versions' records, a `small` one has only each stream's latest manifest.
+    Of the versions' records, a `small` one has only each stream's latest manifest, and of the members the latest.
     """
     home.check()
     own = Identity.load(home)
@@ -62,6 +65,8 @@ def create(home: Home, *, small: bool = False) -> bytes:
     files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
     if small and _LOG in files:
         files[_LOG] = _without_history(files[_LOG])
+    if small and roster.PATH in files:
+        files[roster.PATH] = roster.encode(roster.decode(files[roster.PATH]), _SMALL_ROSTER)
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, data in files.items():

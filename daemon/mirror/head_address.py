@@ -39,6 +39,7 @@ from .state import roster
 if TYPE_CHECKING:
     from ..net.driver import SwarmDriver
     from .bucket import Bucket, Got
+    from .state.writer import StateWriter
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -95,21 +96,28 @@ class AddressSealer:
         return label + cipher.encrypt(_NONCE, self._key, None)
 
 
-async def keep_addresses(bucket: Bucket, driver: SwarmDriver, knows_rights: Callable[[], bool]) -> None:
+async def keep_addresses(
+    bucket: Bucket, driver: SwarmDriver, state: StateWriter, knows_rights: Callable[[], bool]
+) -> None:
     """Write this head's object once it `knows_rights`, and again whenever it differs, until cancelled."""
     while not knows_rights():  # noqa: ASYNC110
         await asyncio.sleep(_TURN_S)
     sealer, path = AddressSealer(driver.identity.node_key, driver.addresses), _path(driver.node)
     stored, most, said = None, _FIRST_MEMBERS, ""
+    sealed, sealed_for, node_keys = b"", None, list[bytes]()
     while True:
         try:
             stored = await bucket.get(path, _MAX_BYTES, stored.tag if stored else "") or stored
         except DaemonError:
             stored = None
         try:
-            revoked = driver.swarm.gossip.members.revoked_digest
-            locator_keys, node_keys = await asyncio.to_thread(_readers, driver, revoked)
-            sealed = await asyncio.to_thread(sealer.seal, locator_keys, node_keys[:most])
+            tokens = [] if state.is_unstored else await asyncio.to_thread(_valid_invites, driver)
+            # A membership that has expired since needs no new object, because its node could read this one.
+            rights = tokens, state.roster.data, driver.swarm.gossip.members.revoked_digest
+            if sealed_for != (rights, most):
+                locator_keys, node_keys = await asyncio.to_thread(_readers, driver, *rights)
+                sealed = await asyncio.to_thread(sealer.seal, locator_keys, node_keys[:most])
+                sealed_for = rights, most
             if (stored is None or stored.data != sealed) and not driver.renewal.copies.stands_by:
                 await driver.fence.put(bucket, path, sealed)
         except (DaemonError, OSError) as error:
@@ -123,12 +131,17 @@ async def keep_addresses(bucket: Bucket, driver: SwarmDriver, knows_rights: Call
                 await asyncio.sleep(_AUDIT_S)
 
 
-def _readers(driver: SwarmDriver, revoked_digest: bytes) -> tuple[list[bytes], list[bytes]]:
-    """Return the locator keys and the node keys that may learn the addresses. Raises OSError."""
+def _valid_invites(driver: SwarmDriver) -> list[bytes]:
+    usable = invites.usable(Home(driver.identity.keys.parent).invites, now_s=time.time())
+    return [each for each in usable if not driver.swarm.gossip.members.is_revoked(invite_key_id(each))]
+
+
+def _readers(
+    driver: SwarmDriver, tokens: list[bytes], encoded_roster: bytes, revoked_digest: bytes
+) -> tuple[list[bytes], list[bytes]]:
+    """Return the locator keys and the node keys that may learn the addresses."""
     own, members = driver.identity, driver.swarm.gossip.members
-    known = roster.decode(roster.stored(home := Home(own.keys.parent)))
-    usable = invites.usable(home.invites, now_s=time.time())
-    scopes = [each for each in usable if not members.is_revoked(invite_key_id(each))]
+    known, scopes = roster.decode(encoded_roster), tokens.copy()
     # The nodes of a revoked issuing key still pass TLS, and get the head's record before they are turned away.
     if not any(members.is_revoked(digest(issuer)) for issuer in known):
         scopes.append(revoked_digest)
@@ -175,7 +188,9 @@ def _open(data: bytes, head: bytes, key: bytes, node_key: Ed25519PrivateKey, url
             if (at := sealed.slots.find(label)) >= 0:
                 break
         else:
-            raise UnreachableError("this token or node is expired, spent, withdrawn, revoked or unknown to the head")
+            raise UnreachableError(
+                "this token or node is expired, spent, withdrawn or revoked, or the head was lost before it mirrored it"
+            )
         body_key = cipher.decrypt(_NONCE, sealed.slots[at + _LABEL_BYTES : at + _SLOT_BYTES], None)
         signed = AESGCM(body_key).decrypt(_NONCE, sealed.body, None)
         if digest(head_key := peek(signed, HeadAddress).node_key) == head:

@@ -186,7 +186,7 @@ class _Session:
         if is_own and bucket.is_writable and service.key is not None:
             look = partial(self.reader.look, must_exist=True)
             self.writer = Writer(bucket, context, service.key, owns, look, service.replica)
-        self._keep_addresses = partial(keep_addresses, bucket, context.driver, self._knows_rights)
+        self._keep_addresses = partial(keep_addresses, bucket, context.driver, self._state, self._knows_rights)
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
             self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
@@ -228,7 +228,7 @@ class _Session:
         """Whether this head has read its state or, if that is lost, the revocations in the recovery objects."""
         if self._state.is_lost:
             return self.writer is not None and self.writer.has_recovered
-        return not self._barrier.is_unread
+        return not self._barrier.is_unread or self._state.is_unstored
 
     async def _check(self) -> None:
         """Test the store at start, before any stream needs it, and again until it works."""

@@ -70,12 +70,12 @@ class StateBarrier:
                 raise
             self.error = self.error or _SILENT
 
-    async def save(self, what: str = "the change") -> None:
-        """Have the home's state written now, and wait for that if it `is_required`. Raises UnreachableError."""
+    async def save(self, what: str = "the change", *, always_waits: bool = False) -> None:
+        """Have the home's state written now. By default, wait only if that `is_required`. Raises UnreachableError."""
         self.changes = wanted = self.changes + 1
         self.changed.set()
         await self._wait(
-            lambda: self._saved >= wanted or not self.is_required(),
+            lambda: self._saved >= wanted or not (self.is_mirrored() if always_waits else self.is_required()),
             f"this head has {what}, but the mirror does not, so a replacement would forget it",
             "the daemon keeps trying, and 'patchswarm status' lists the problem until it succeeds",
         )

@@ -526,8 +526,8 @@ class NodeService:
             ) from None
 
     async def save_state(self) -> None:
-        """Mirror the head's state now, and with `mirror.fence`, wait for that. Raises UnavailableError."""
-        await self._driver.state_barrier.save()
+        """Mirror the head's state now, and wait for that. Raises UnavailableError."""
+        await self._driver.state_barrier.save(always_waits=True)
 
     def ready(self, query: ReadinessQuery | None = None) -> Readiness:
         """Return whether this node holds the weights that `query` requires."""

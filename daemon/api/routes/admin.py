@@ -58,7 +58,7 @@ class AdminBackend(Protocol):
         ...
 
     async def save_state(self) -> None:
-        """Mirror the head's state now, and with `mirror.fence`, wait for that. Raises UnavailableError."""
+        """Mirror the head's state now, and wait for that. Raises UnavailableError."""
         ...
 
 

@@ -31,6 +31,8 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = 
     from ...admin import backup as backups
 
     data = backups.create(home, small=small)
+    if small and len(data) > backups.SECRET_BYTES:
+        click.echo("warning: this backup exceeds the 1 MiB of a Kubernetes Secret; keep it on a volume", err=True)
     for path in backups.omitted(home):
         click.echo(f"warning: {path} is not included; copy it separately", err=True)
     if str(file) == "-":

@@ -183,26 +183,32 @@ def node_id(text: str, known: Iterable[bytes]) -> bytes:
     return found[0]
 
 
-def mirror_change(home: Home) -> None:
-    """Have a head's daemon mirror what a command has changed. With `mirror.fence`, warn if that has not happened."""
+def mirror_change(home: Home, *, is_token: bool = False) -> None:
+    """Have a head's daemon mirror a change. With `mirror.fence`, or for a new token, warn if that has not happened."""
     from ...client.errors import LocalError, UnavailableError
+    from ...config.mirror_url import is_writable
     from ...config.schema import Config
     from ...pki.identity import PUBLISHER_KEY
     from ...pki.term import refuse_if_replaced, stored_term
 
     refuse_if_replaced(home.root)
     config = Config.load(home)
-    if not (config.mirror.url and (home.keys / PUBLISHER_KEY).exists()):
+    if not (is_writable(config.mirror.url) and (home.keys / PUBLISHER_KEY).exists()):
         return
     from ...api.routes.admin import save_state
 
     try:
         save_state(config.local.socket)
     except UnavailableError as error:
-        click.echo(f"warning: {error}", err=True)
+        warning = str(error)
     except LocalError:
-        if config.mirror.is_fenced(inherited=stored_term(home.root).inherits_fence):
-            click.echo("warning: a replacement would forget this change until this head's daemon has run", err=True)
+        warning = "a replacement would forget this change until this head's daemon has run"
+    else:
+        return
+    if is_token:
+        click.echo(f"warning: {warning}; meanwhile, this token cannot find a head that has moved", err=True)
+    elif config.mirror.is_fenced(inherited=stored_term(home.root).inherits_fence):
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _remind_of_backup() -> None:

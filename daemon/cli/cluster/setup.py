@@ -372,7 +372,7 @@ def invite(
     token = enrollment.invite(
         home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses, publish=publish or ""
     )
-    keys.mirror_change(home)
+    keys.mirror_change(home, is_token=True)
     if as_json:
         console.print_json({"token": token, "ttl_s": ttl_s, "uses": uses})
         return

@@ -1,6 +1,6 @@
 """Collect a head's state from its home, and merge a later state into a home. Both functions block.
 
-Invites, uses, withdrawals, revocations, members and pins only add up, so a merge keeps what commands have done since
+Invites, uses, withdrawals, revocations and the list of pins only add up, so a merge keeps what commands have done since
 the restore. Grants and witnesses are replaced, unless a command has changed them since.
 """
 
@@ -20,7 +20,6 @@ from ...net.node_record import GRANTS, VOUCHES
 from ...pki import invites
 from ...pki.known_peers import store_peers, stored_peers
 from ...sharded.job_order import JobOrder
-from . import roster
 from .format import Stamp, State
 from .pin_list import PINS, PinList
 from .progress import Progress
@@ -39,7 +38,6 @@ def collect(home: Home, catalog: Catalog, revocations: list[bytes], peers: list[
         tuple(revocations),
         tuple(dict.fromkeys((*peers, *stored_peers(catalog))))[:_MAX_PEERS],
         tuple(deletions),
-        roster.stored(home),
     )
 
 
@@ -48,7 +46,6 @@ def merge(home: Home, catalog: Catalog, stamp: Stamp, state: State) -> None:
     catalog.put_objects((ObjectKind.REVOCATION, object_digest(each, Revocation), each) for each in state.revocations)
     catalog.put_objects((ObjectKind.STREAM, object_digest(each, StreamRecord), each) for each in state.deletions)
     invites.merge(home.invites, state.invites)
-    roster.update(home, [roster.decode(state.roster)])
     for name, data in state.jobs.items():
         path = (home.invites / "jobs").with_name(name)
         with contextlib.suppress(msgspec.DecodeError):  # the signed versions still name the last job that made one

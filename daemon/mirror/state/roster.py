@@ -1,10 +1,11 @@
 """Remember each member's key until its membership ends, so that the head can encrypt its address to it.
 
-Gossip forgets a silent node after a day, and a backup has no node records. The functions block.
+Gossip forgets a silent node after a day, and a backup has no node records. All of this blocks.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from typing import Final
 
@@ -13,21 +14,48 @@ import msgspec
 from ....protocol.gossip.membership import Member, Members
 from ....protocol.ids import Key
 from ...config.home import Home, write_private
+from ...errors import HomeError
 
 MAX_MEMBERS: Final = 100_000
 """Beyond this, the memberships that end first are forgotten. 1,000 hosts that are replaced daily make 90,000."""
-_FILE: Final = "members.roster"
+PATH: Final = "invites/members.roster"
 
 Roster = dict[bytes, dict[Key, int]]
 """The end of each membership, by issuing key (empty for the CA) and node key. No issuing key is ever removed."""
 
 
-def stored(home: Home) -> bytes:
-    """Return the encoded roster. Raises OSError."""
-    try:
-        return (home.invites / _FILE).read_bytes()
-    except FileNotFoundError:
-        return b""
+class RosterFile:
+    """Holds the encoded roster in `data`, so that it reaches the mirror even if the disk is full."""
+
+    def __init__(self, home: Home) -> None:
+        self._path = home.root / PATH
+        self.data = b""
+        with contextlib.suppress(OSError):  # the mirror and gossip fill it again
+            self.data = self._path.read_bytes()
+
+    def update(self, added: Iterable[Roster], removed: Iterable[Member] = (), now_s: int = 0) -> None:
+        """Change the roster, and drop what has expired."""
+        roster = decode(self.data)
+        for issuer, ends in (item for each in added for item in each.items()):
+            known = roster.setdefault(issuer, {})
+            known |= {key: end for key, end in ends.items() if end > known.get(key, 0)}
+        for each in removed:
+            if (known := roster.get(each.issuer or b"", {})).get(each.node_key) == each.not_after:
+                del known[each.node_key]
+        if (data := encode(roster, now_s=now_s)) != self.data:
+            self.data = data
+            with contextlib.suppress(HomeError, OSError):  # the next start reads the mirror's
+                self._path.parent.mkdir(mode=0o700, exist_ok=True)
+                write_private(self._path, data)
+
+
+def encode(roster: Roster, most: int = MAX_MEMBERS, now_s: int = 0) -> bytes:
+    """Return all issuing keys, and the `most` memberships that end last."""
+    kept: Roster = {issuer: {} for issuer in roster}
+    for end, issuer, key in _latest(roster)[:most]:
+        if end > now_s:
+            kept[issuer][key] = end
+    return msgspec.msgpack.encode(kept)
 
 
 def decode(data: bytes) -> Roster:
@@ -43,22 +71,6 @@ def remaining(roster: Roster, members: Members) -> list[bytes]:
     return [key for end, issuer, key in _latest(roster) if not members.ended(Member(key, end, issuer or None))]
 
 
-def update(home: Home, added: Iterable[Roster], removed: Iterable[Member] = (), now_s: int = 0) -> None:
-    """Change the roster durably, and drop what has expired. Hold the barrier's lock. Raises HomeError and OSError."""
-    roster = decode(before := stored(home))
-    for issuer, ends in (item for each in added for item in each.items()):
-        known = roster.setdefault(issuer, {})
-        known |= {key: end for key, end in ends.items() if end > known.get(key, 0)}
-    gone = {(each.not_after, each.issuer or b"", each.node_key) for each in removed}
-    kept: Roster = {issuer: {} for issuer in roster}
-    for end, issuer, key in _latest(roster):
-        if end > now_s and (end, issuer, key) not in gone:
-            kept[issuer][key] = end
-    if (data := msgspec.msgpack.encode(kept)) != before:
-        home.invites.mkdir(mode=0o700, exist_ok=True)
-        write_private(home.invites / _FILE, data)
-
-
 def _latest(roster: Roster) -> list[tuple[int, bytes, bytes]]:
     entries = [(end, issuer, key) for issuer, ends in roster.items() for key, end in ends.items()]
-    return sorted(entries, reverse=True)[:MAX_MEMBERS]
+    return sorted(entries, reverse=True)

@@ -24,7 +24,7 @@ from ....storage.catalog.database import Catalog
 from ....storage.errors import StorageError
 from ...config.home import Home
 from ...config.mirror_url import is_writable
-from ...errors import DaemonError, Exit
+from ...errors import DaemonError, Exit, HomeError
 from ...errors.bucket import BucketError, TooLongError
 from ...net.driver import SwarmDriver
 from ...net.node_record import VOUCHES
@@ -116,6 +116,9 @@ class StateWriter:
         self._noted: set[tuple[bytes, bytes]] = set()  # memberships, each with its node's issuer proof
         self.is_lost = Progress.of(driver.catalog).found_none
         """Whether the predecessor's state is missing or damaged, so that waiting for it is of no use."""
+        self.is_unstored = False
+        """Whether the disk has refused that state, so that this head knows its members but not its tokens."""
+        self.roster = roster.RosterFile(self._home)
 
     async def run(self) -> None:
         """Write until cancelled."""
@@ -152,20 +155,35 @@ class StateWriter:
                     await self._bucket.delete(path_of(self._own.node_id, each) for each in outdated)
 
     async def _read(self) -> None:
-        driver, barrier, catalog = self._driver, self._barrier, self._catalog
-        await driver.fence.check()
+        await self._driver.fence.check()
+        stamps = stamps_of(await self._bucket.sizes(folder_of(self._own.node_id)))
+        is_later, state = bool(stamps) and stamps[-1] > Progress.of(self._catalog).stamp, None
         try:
-            found = await _read_after(self._bucket, self._own, Progress.of(catalog).stamp)
+            if stamps:
+                state = await self._read_with_roster(stamps[-1])
         except _DamagedError:
-            if barrier.is_unread:
+            if is_later and self._barrier.is_unread:
                 self.is_lost = True
                 raise
-            found = None
-        if found:
-            self._see(found[0])
-            await self._merge(*found)
+        try:
+            if state and is_later:
+                self._see(stamps[-1])
+                await self._merge(stamps[-1], state)
+            await self._finish_reading(stamps)
+        except (HomeError, StorageError, OSError):
+            self.is_unstored = True
+            raise
+
+    async def _read_with_roster(self, stamp: Stamp) -> State:
+        """Read a state and add its members. A small backup or a full disk may lack even those of an earlier one."""
+        state = await _read(self._bucket, self._own, stamp)
+        await finish(asyncio.to_thread(lambda: self.roster.update([roster.decode(state.roster)])))
+        return state
+
+    async def _finish_reading(self, stamps: list[Stamp]) -> None:
+        barrier, catalog = self._barrier, self._catalog
         if barrier.backup_invites is not None:
-            if not (stamps := stamps_of(await self._bucket.sizes(folder_of(self._own.node_id)))):
+            if not stamps:
                 self.is_lost = True
                 _log.warning("the mirror has no state, so only the backup's tokens count", url=self._bucket.url)
             if cause := await self._why_in_doubt(stamps):
@@ -174,7 +192,7 @@ class StateWriter:
                 progress = Progress.of(catalog)
                 progress = replace(progress, backup_invites=None, found_none=not stamps, backup_stamp=progress.stamp)
                 await finish(asyncio.to_thread(progress.store, catalog))
-        self._has_read, barrier.backup_invites = True, None
+        self._has_read, self.is_unstored, barrier.backup_invites = True, False, None
         barrier.advance()
 
     async def _merge(self, stamp: Stamp, state: State) -> None:
@@ -192,8 +210,12 @@ class StateWriter:
         progress, term = Progress.of(self._catalog), self._driver.term.number
         # Without a term, only the serial tells another head's state from this one's.
         earlier = [each for each in stamps if each[0] < term or (not each[0] and each != progress.stamp)]
-        if progress.found_none and earlier and max(earlier) > progress.backup_stamp:
-            await self._merge(progress.stamp, await _read(self._bucket, self._own, max(earlier)))
+        if progress.found_none and earlier:
+            if max(earlier) > progress.backup_stamp:
+                await self._merge(progress.stamp, await self._read_with_roster(max(earlier)))
+            else:
+                with contextlib.suppress(_DamagedError):
+                    await self._read_with_roster(max(earlier))
         return progress.found_none and not earlier
 
     async def _why_in_doubt(self, stamps: list[Stamp]) -> str:
@@ -223,11 +245,10 @@ class StateWriter:
             members = {verify_membership(each, ca_key): sent for each, sent in is_sent.items()}
             added = [{each.issuer or b"": {each.node_key: each.not_after}} for each, sent in members.items() if sent]
             added.append({issuing_key_of(proof, ca_key): {} for _, proof in new if proof})
-            roster.update(self._home, added, [each for each in members if not members[each]], gossip.members.unix_s)
+            self.roster.update(added, [each for each in members if not members[each]], gossip.members.unix_s)
 
         if new or answered:
-            async with self._barrier.lock:
-                await finish(asyncio.to_thread(note))
+            await finish(asyncio.to_thread(note))
         self._noted = seen
         del self._driver.enrolled[: len(answered)]
 
@@ -239,7 +260,8 @@ class StateWriter:
         others = sorted(nodes.keys() - {self._own.node_id}, key=lambda node: (node not in online, node))
         peers = [address for node in others if not nodes[node].unlisted for address in nodes[node].addresses[:2]]
         deletions = swarm.gossip.deletions()
-        return await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers, deletions))
+        state = await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers, deletions))
+        return replace(state, roster=self.roster.data)
 
     async def _put(self) -> list[Stamp]:
         """Write a new object, and return those that it outdates."""

@@ -40,7 +40,8 @@ class Trainer:
         self.options: list[object] = []
         """Further options of `train`."""
         self._kind = world.scenario.kind
-        self._token = fleet.require(fleet.head, "invite", "--publish", STREAM) if self._kind is Kind.TOKEN else ""
+        said = fleet.require(fleet.head, "invite", "--publish", STREAM) if self._kind is Kind.TOKEN else ""
+        self._token = said.strip().rpartition("\n")[2]  # a warning may precede it
         self._jobs, self.job = itertools.count(1), ""
         self._published: tuple[int, list[int]] = 0, []
         """The job's last version, and how often each of its nodes had booted by then."""

@@ -2,16 +2,21 @@
 
 import asyncio
 import datetime as dt
+import secrets
 import time
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.mirror.test_head_state import heads, place, quick, session  # noqa: F401
 from daemon.single import until
 from golden.protocol_examples import public
 
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.cli import app
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.errors import UnreachableError
+from patchswarm.daemon.errors import HomeError, UnreachableError
 from patchswarm.daemon.mirror import head_address
 from patchswarm.daemon.mirror.state import roster, writer
 from patchswarm.daemon.pki import enrollment
@@ -22,6 +27,7 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, IssuedMembership, Issuer, NodeRecord
 from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import sign
 
 # ruff: noqa: F811
@@ -135,4 +141,64 @@ async def test_a_node_whose_join_failed_is_not_in_the_roster(heads):
         with heads.outage(), pytest.raises(UnreachableError):
             await joined(heads, heads.invite())
         await head.driver.state_barrier.save()
-    assert [*roster.decode(roster.stored(heads.home))[b""]] == [head.identity.node_public_key]
+    assert [*roster.decode(roster.RosterFile(heads.home).data)[b""]] == [head.identity.node_public_key]
+
+
+def command(heads, *arguments):
+    result = CliRunner().invoke(app.main, [*arguments, "--home", str(heads.home.root)])
+    assert result.exit_code == 0, result.output
+    return result
+
+
+def test_a_small_backup_of_90000_members_fits_a_secret_or_says_so(heads):
+    members = {secrets.token_bytes(32): 2 * 10**9 + each for each in range(90_000)}
+    (heads.home.invites / "members.roster").write_bytes(pack({b"": members}))
+    result = command(heads, "backup", "--small", "-")
+    assert (len(result.stdout_bytes) < 100_000, result.stderr) == (True, "")
+    (heads.home.invites / "00.uses").write_text("\n".join(each.hex() for each in [*members][:35_000]))
+    assert "exceeds the 1 MiB" in command(heads, "backup", "--small", "-").stderr
+
+
+async def test_the_mirror_has_the_members_that_a_backup_of_the_same_age_lacks(heads):
+    async with heads.running():
+        readers = {"member": (holder(token := heads.invite())[0], await joined(heads, token))}
+    (heads.home.invites / "members.roster").unlink()
+    heads.back_up()
+    assert await who_finds_the_replacement(heads, readers) == {"member"}
+
+
+async def test_members_find_a_head_whose_disk_is_full(heads, monkeypatch):
+    readers = {"spent": holder(token := heads.invite())}
+    heads.back_up()
+    async with heads.running() as head:
+        readers["member"] = holder(token)[0], await joined(heads, token)
+        readers["revoked"] = advertised(head), (key := await joined(heads, heads.invite()))
+        readers["valid"] = holder(heads.invite())
+        await revoke(head, digest(public(key)))
+    monkeypatch.setattr(roster, "write_private", full := mock.Mock(side_effect=HomeError("No space left on device")))
+    assert await who_finds_the_replacement(heads, readers) == {"member", "valid"}
+    monkeypatch.setattr(writer, "merge", full)
+    assert await who_finds_the_replacement(heads, readers) == {"member"}
+
+
+async def test_an_audit_repairs_the_object_without_reading_the_roster_again(heads, monkeypatch):
+    monkeypatch.setattr(head_address, "_AUDIT_S", 0.02)
+    monkeypatch.setattr(roster, "remaining", remaining := mock.Mock(wraps=roster.remaining))
+    async with heads.running() as head:
+        path = heads.place.folder / head_address._path(head.driver.node)
+        for _ in range(4):
+            await until(path.exists)
+            path.unlink()
+        assert remaining.call_count <= 2  # the head adds itself
+
+
+async def test_invite_warns_of_a_token_that_an_unfenced_mirror_lacks(heads):
+    async def warns():
+        return "cannot find a head that has moved" in (await asyncio.to_thread(command, heads, "invite")).stderr
+
+    backup._change_config(heads.home, {"mirror": {"fence": False}})
+    assert await warns()
+    async with heads.running():
+        assert not await warns()
+        with heads.outage():
+            assert await warns()
