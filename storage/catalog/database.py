@@ -17,7 +17,7 @@ from ...protocol.ids import short
 from ...protocol.wire.messages import ObjectKind
 from ..errors import CatalogError, NoSpaceError, NotNewerError
 from ..files import Files, make_folders
-from .signed_log import FORGOTTEN, SETTING, Entry, SignedLog
+from .signed_log import SETTING, Entry, SignedLog, deletion
 
 FORMAT: Final = 1
 
@@ -152,7 +152,7 @@ class Catalog:
         """What the log has to say: everything but node records, of which each node signs a new one when it is asked."""
         objects = self._read("SELECT kind, digest, data FROM objects WHERE kind != ?", (int(ObjectKind.NODE),))
         settings = self._read("SELECT key, value FROM settings")
-        entries = [Entry(FORGOTTEN, row[1]) if row[1] in self._forgotten else Entry(*row) for row in objects]
+        entries = [deletion(row[1]) if row[1] in self._forgotten else Entry(*row) for row in objects]
         return entries + [Entry(SETTING, key.encode(), value) for key, value in settings]
 
     def _rewrite_log(self, log: SignedLog) -> None:
@@ -221,7 +221,7 @@ class Catalog:
             gone = self._forgotten = dict.fromkeys(digests, False) | self._forgotten
             try:
                 # The log first: what is only there would come back.
-                with self._logging([Entry(FORGOTTEN, each) for each in gone if not gone[each]], durable=durable):
+                with self._logging([deletion(each) for each in gone if not gone[each]], durable=durable):
                     self._forgotten = dict.fromkeys(gone, True)
             except NoSpaceError:
                 if durable and self._log:

@@ -8,7 +8,7 @@ catalog, which recovers them if it is lost, damaged or restored from an old back
     6       1      format, 1
     7       ...    entries (see `log_records`), each the MessagePack array [what, name, data]
 
-`what` is the kind of a signed object (`name` is its digest), 254 for an object that was forgotten (`data` is empty), or
+`what` is the kind of a signed object (`name` is its digest), 254 for an object that was forgotten (see `deletion`), or
 255 for a setting (`name` is its key in UTF-8). The last entry for a name counts.
 """
 
@@ -50,6 +50,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
         return self.what == SETTING, self.name
 
 
+def deletion(name: bytes) -> Entry:
+    """Return the entry that deletes an object, even from the catalog.
+
+    One with empty `data` does not: up to 0.4.0, a failed write logged those for committed objects too.
+    """
+    return Entry(FORGOTTEN, name, b"\x01")
+
+
 def encode_log(entries: Iterable[Entry]) -> bytes:
     """Bytes of a whole log."""
     return _START + b"".join(framed(pack(each)) for each in entries)
@@ -77,7 +85,7 @@ class SignedLog:
         self.is_whole = False
         """Whether `read` came to the end of the file; where it did not, what is appended is not read later."""
         self.forgotten: set[bytes] = set()
-        """The objects that `read` left out. It is empty unless the log is whole, because they may have come back."""
+        """The objects with a `deletion`. It is empty unless the log is whole, because they may have come back."""
 
     def read(self) -> dict[tuple[bool, bytes], Entry]:
         """What the log says, forgotten objects left out; up to the first damaged entry. Nothing when there is none.
@@ -96,7 +104,7 @@ class SignedLog:
         self.is_whole = data == encode_log(entries)
         found = {entry.key: entry for entry in entries}
         if self.is_whole:
-            self.forgotten = {entry.name for entry in found.values() if entry.what == FORGOTTEN}
+            self.forgotten = {entry.name for entry in found.values() if entry == deletion(entry.name)}
         return {key: entry for key, entry in found.items() if entry.what != FORGOTTEN}
 
     def replace(self, entries: Iterable[Entry]) -> int:
@@ -138,7 +146,7 @@ class SignedLog:
         if data != encode_log(entries):
             return
         while entries and entries[-1].what not in (SETTING, FORGOTTEN) and entries[-1].name in names:
-            deletions.append(Entry(FORGOTTEN, entries.pop().name))
+            deletions.append(deletion(entries.pop().name))
         if deletions:
             self.end()
             self.size_bytes = len(encode_log(entries))

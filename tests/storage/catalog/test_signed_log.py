@@ -287,3 +287,11 @@ def test_a_failed_deletion_is_completed_before_anything_else_is_stored(catalog, 
     full.put_objects([signed(2)])
     full.close()
     assert reopened(path)[1] == [b"/models/base", b"object 2"]
+
+
+def test_a_committed_object_stays_although_an_earlier_release_logged_its_failed_rewrite(catalog, path):
+    catalog.close()
+    log = SignedLog(log_path(path), Files())
+    log.append([Entry(FORGOTTEN, digest(b"2"))], sync=True)
+    log.close()
+    assert reopened(path)[1] == WHOLE
