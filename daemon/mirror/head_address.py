@@ -2,7 +2,7 @@
 
 Each start of the head encrypts them under a new key, and wraps that for each valid token and each member in its roster.
 For members of which it has never heard, it also wraps it for the locator in its node record, which changes with each
-revocation. An old or replayed object costs a failed dial.
+revocation and each week. An old or replayed object costs a failed dial.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ..config.mirror_url import check_url
 from ..errors import DaemonError, UnreachableError
 from ..pki import invites
 from ..pki.issuers import invite_key_id
-from ..pki.known_peers import locator_key
+from ..pki.known_peers import locator_key, record_scopes
 from .recovery_format import exchange_private, exchange_public
 from .state import roster
 
@@ -113,7 +113,7 @@ async def keep_addresses(
         try:
             tokens = [] if state.is_unstored else await asyncio.to_thread(_valid_invites, driver)
             # A membership that has expired since needs no new object, because its node could read this one.
-            rights = tokens, state.roster.data, driver.swarm.gossip.members.revoked_digest
+            rights = tokens, state.roster.data, record_scopes(driver.swarm.gossip.members.revoked_digest, time.time())
             if sealed_for != (rights, most):
                 locator_keys, node_keys = await asyncio.to_thread(_readers, driver, *rights)
                 sealed = await asyncio.to_thread(sealer.seal, locator_keys, node_keys[:most])
@@ -137,14 +137,14 @@ def _valid_invites(driver: SwarmDriver) -> list[bytes]:
 
 
 def _readers(
-    driver: SwarmDriver, tokens: list[bytes], encoded_roster: bytes, revoked_digest: bytes
+    driver: SwarmDriver, tokens: list[bytes], encoded_roster: bytes, shared_scopes: list[bytes]
 ) -> tuple[list[bytes], list[bytes]]:
     """Return the locator keys and the node keys that may learn the addresses."""
     own, members = driver.identity, driver.swarm.gossip.members
     known, scopes = roster.decode(encoded_roster), tokens.copy()
     # The nodes of a revoked issuing key still pass TLS, and get the head's record before they are turned away.
     if not any(members.is_revoked(digest(issuer)) for issuer in known):
-        scopes.append(revoked_digest)
+        scopes += shared_scopes
     return [locator_key(own, each) for each in scopes], roster.remaining(known, members)
 
 

@@ -48,7 +48,7 @@ from ..fence.claims import Fence
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
-from ..pki.known_peers import locator_of, stored_peers
+from ..pki.known_peers import locator_of, record_scopes, stored_peers
 from ..pki.renewal import CertificateRenewal
 from ..pki.term import Term
 from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
@@ -417,8 +417,9 @@ class SwarmDriver:
 
     @property
     def locator(self) -> Locator | None:
-        """Where this head writes its addresses, if it has a mirror. Each revocation changes the key."""
-        return locator_of(self.identity, self._mirror_url, self.swarm.gossip.members.revoked_digest)
+        """Where this head writes its addresses, if it has a mirror. The key changes weekly and with each revocation."""
+        scope = record_scopes(self.swarm.gossip.members.revoked_digest, time.time())[0]
+        return locator_of(self.identity, self._mirror_url, scope)
 
     def set_mirror(self, url: str) -> None:
         """Advertise the locator that follows from `mirror.url`."""

@@ -20,6 +20,7 @@ _KEY: Final = "enrollment peers"
 _LOCATORS: Final = "head locators"
 _GIVEN: Final = "addresses"
 _MAX_GIVEN: Final = 8
+_WEEK_S: Final = 7 * 24 * 3600
 
 Locate = Callable[[bytes, Locator, Ed25519PrivateKey], Awaitable[tuple[str, ...]]]
 """Reads the addresses of the head with this node ID from its mirror, with a node's key. Raises UnreachableError."""
@@ -53,9 +54,17 @@ def given_addresses(keys: Path) -> tuple[str, ...]:
 def locator_key(own: Identity, scope: bytes) -> bytes:
     """Return the key of a head's locator, which every backup of it can derive.
 
-    `scope` is the invite's ID for a token, and `Members.revoked_digest` for the head's node record.
+    `scope` is the invite's ID for a token, and one of `record_scopes` for the head's node record.
     """
     return digest(b"patchswarm locator 1\0" + own.node_key.private_bytes_raw() + scope)
+
+
+def record_scopes(revoked_digest: bytes, now_s: float) -> list[bytes]:
+    """Return the scope for the head's node record, and then the others that are valid.
+
+    A scope ends with a revocation, or before any certificate that was renewed on time can expire.
+    """
+    return [revoked_digest + str(int(now_s // _WEEK_S) - age).encode() for age in (0, -1, 1, 2, 3)]
 
 
 def locator_of(own: Identity, url: str, scope: bytes) -> Locator | None:

@@ -108,8 +108,11 @@ async def test_a_backup_from_before_the_rights_ended_tells_only_those_who_remain
         await revoke(head, invite_key_id(decode_token(tokens["withdrawn elsewhere"]).invite))
         await revoke(head, digest(public(key)))
         readers["unknown member"] = advertised(head), STRANGER
+        for name, days in ("away", 20), ("certificate ended", 36):
+            with mock.patch("patchswarm.daemon.net.driver.time", **{"time.return_value": time.time() - days * 86400}):
+                readers[name] = head.driver.locator, STRANGER
         readers["never started"] = readers["spent"][0], await joined(heads, tokens["spent"])
-    remaining = {"valid", "young", "offline", "unknown member", "never started"}
+    remaining = {"valid", "young", "offline", "unknown member", "away", "never started"}
     assert await who_finds_the_replacement(heads, readers) == remaining
     heads.back_up()  # which is as young as the mirror's state
     monkeypatch.setattr(head_address, "_FIRST_MEMBERS", 1)
