@@ -51,6 +51,8 @@ class Fence:
         """Set by the mirror's service. Raises BucketError."""
         self.signed_before: dict[str, tuple[int, int]] = {}
         """By stream, the last (epoch, version) that another process may have signed, even if nobody has it."""
+        self.signed_here: dict[str, tuple[int, int]] = {}
+        """The same for this process."""
         self.knows_all = False
         """Whether `signed_before` covers all that the earlier homes of this head have signed, or ever will."""
         self._identity, self._term, self._gossip, self._catalog = identity, term, gossip, catalog
@@ -130,6 +132,7 @@ class Fence:
     async def claim(self, stream: str, epoch: int, version: int) -> None:
         """Get the sole right to sign a version. This process may claim it again. Raises as `confirm` does."""
         self._term.require()
+        self.signed_here[stream] = max((epoch, version), self.signed_here.get(stream, _NONE))
         if not self.is_on:
             self._term.store(is_new=False)
             return

@@ -189,7 +189,8 @@ def _open(data: bytes, head: bytes, key: bytes, node_key: Ed25519PrivateKey, url
                 break
         else:
             raise UnreachableError(
-                "this token or node is expired, spent, withdrawn or revoked, or the head was lost before it mirrored it"
+                "this token or node is expired, spent, withdrawn or revoked, or the new head has not learned of it, "
+                "so a new token may be needed"
             )
         body_key = cipher.decrypt(_NONCE, sealed.slots[at + _LABEL_BYTES : at + _SLOT_BYTES], None)
         signed = AESGCM(body_key).decrypt(_NONCE, sealed.body, None)

@@ -29,6 +29,7 @@ _log: Final = structlog.get_logger(__name__)
 
 _CONFIRMED: Final = b"confirmed\n"
 _POLL_S: Final = 0.2
+_LATE_POLL_S: Final = 1.0
 _SKEW_S: Final = 60
 _NAMED: Final = 3
 
@@ -58,7 +59,7 @@ class RestoreEvidence:
         return [str(restore_guard.refusal(self._reason))] if is_late else []
 
     async def run(self) -> None:
-        """Return once the evidence is complete and durable, or the marker has been deleted."""
+        """Wait until the evidence is durable or the marker is deleted. Then watch for versions without a claim."""
         if not self._reason:
             return
         while self._unconfirmed():
@@ -70,6 +71,8 @@ class RestoreEvidence:
             self._driver.term.store(is_new=False)
         self._reason, self._swarm.dialer.needs_seeds = "", False
         self._driver.announce_evidence()
+        while self._driver.fence.knows_all and self._check_claims():  # noqa: ASYNC110
+            await asyncio.sleep(_LATE_POLL_S)
 
     async def _confirm(self) -> str:
         try:
@@ -133,7 +136,7 @@ class RestoreEvidence:
         for each in (each for each in known if self._is_own(each.stream)):
             # Without a claim, earlier epochs say nothing: the stream may have been adopted since the last start.
             claimed = driver.signed_before.get(each.stream, (gossip.streams[each.stream].epoch, -1))
-            if (each.epoch, each.version) > claimed:
+            if (each.epoch, each.version) > max(claimed, driver.fence.signed_here.get(each.stream, claimed)):
                 cause = f"{driver.fence.config.url} is older than version {each.version} of {each.stream}"
                 driver.state_barrier.report_doubt(cause)
                 return False

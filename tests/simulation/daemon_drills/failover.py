@@ -40,6 +40,8 @@ def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     heads.retire(old)
     assert (daemon.code, old.command("daemon").code) == (8, 8)
     assert heads.step() == 4
+    s.sleep(2)
+    assert "is older than" not in str(s.call(s.head, "node").problems)
 
 
 @drill(kind=Kind.TOKEN, delay_s=0.03, **FENCED)
@@ -72,8 +74,9 @@ def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
         check()
 
 
-@drill(**FENCED)
-def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s):
+@drill("host_in_time", False, **FENCED)
+@drill("host_late", True, **FENCED)
+def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s, is_late):
     heads, objects = begin(s), s.fleet.store.objects
     s.sleep(3)
     older = dict(objects)
@@ -82,11 +85,9 @@ def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s):
     s.fleet.store.objects = older
     s.isolate(*s.fleet.hosts)
     replace(s, heads)
-    heads.hooks.begin()
-    s.sleep(5)
-    s.isolate()
-    assert heads.finish() == 4
-    heads.check_first_step(4)
+    s.world.scheduler.call_later(18 if is_late else 5, s.isolate)
+    s.sleep(40 if is_late else 0)
+    assert heads.step() == 4
     assert f"{URL} is older than version" in str(s.call(s.head, "node").problems)
 
 
