@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from typing import Final
 
 import structlog
 
 from ...protocol.gossip.membership import Member, said_at_s, verify_membership
 from ...protocol.ids import short
-from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, Header, NodeRecord
+from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord, Subject
 from ...storage.errors import StorageError
 from ..config.home import RESTORED, write_private
 from ..errors import HomeError
@@ -29,7 +30,7 @@ _log: Final = structlog.get_logger(__name__)
 
 _CONFIRMED: Final = b"confirmed\n"
 _POLL_S: Final = 0.2
-_LATE_POLL_S: Final = 1.0
+_LATE_POLL_S: Final = 10.0
 _SKEW_S: Final = 60
 _NAMED: Final = 3
 
@@ -131,15 +132,18 @@ class RestoreEvidence:
     def _check_claims(self) -> bool:
         """Return whether the mirror has a claim for every known version, and report it if not."""
         driver, gossip = self._driver, self._gossip
-        known: list[Header | Beacon] = [beacon for beacon, _ in gossip.beacons.values()]
-        known += filter(None, map(gossip.head_header, gossip.streams))
-        for each in (each for each in known if self._is_own(each.stream)):
+        for stream in filter(self._is_own, gossip.streams):
+            headers = (each for each in gossip.headers(stream) if each.subject is Subject.MANIFEST)
+            known = {(each.epoch, each.version, each.digest) for each in headers}
+            if beacon := gossip.beacons.get(stream):
+                known.add((beacon[0].epoch, beacon[0].version, beacon[0].manifest))
             # Without a claim, earlier epochs say nothing: the stream may have been adopted since the last start.
-            claimed = driver.signed_before.get(each.stream, (gossip.streams[each.stream].epoch, -1))
-            if (each.epoch, each.version) > max(claimed, driver.fence.signed_here.get(each.stream, claimed)):
-                cause = f"{driver.fence.config.url} is older than version {each.version} of {each.stream}"
-                driver.state_barrier.report_doubt(cause)
-                return False
+            claimed = driver.signed_before.get(stream, (gossip.streams[stream].epoch, -1))
+            for order, count in sorted(Counter(each[:2] for each in known).items()):
+                if order > claimed and (count > 1 or order > driver.fence.signed_here.get(stream, claimed)):
+                    cause = f"{driver.fence.config.url} is older than version {order[1]} of {stream}"
+                    driver.state_barrier.report_doubt(cause)
+                    return False
         return True
 
     def _listen(self) -> None:

@@ -36,7 +36,7 @@ from patchswarm.daemon.mirror.bucket import Bucket, BucketError
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.term import ReplacedError, Term
-from patchswarm.daemon.publish import restore_guard
+from patchswarm.daemon.publish import restore_evidence, restore_guard
 from patchswarm.daemon.publish.context import signed
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.manifest import Header, Route, StreamRecord, Subject
@@ -351,6 +351,22 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
         assert whole(root, 2, await host.committed(STREAM, 3))
         await until(lambda: host.driver.swarm.gossip.nodes[new.driver.node].term == new.driver.term.number)
     assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
+
+
+async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place, monkeypatch):
+    monkeypatch.setattr(restore_evidence, "_LATE_POLL_S", 0.01)
+    for steps in 0, 1:
+        shutil.copytree(place.folder, older := root / f"copy{steps}")
+        async with homes.daemon(homes.first) as old:
+            await mirrored_up_to(old, await published(old, root, steps))
+            heard = [(kind, data) for kind, _, data in old.driver.swarm.gossip.durable()]
+    shutil.rmtree(place.folder)
+    older.rename(place.folder)
+    async with homes.daemon(homes.restored()) as new:
+        await mirrored_up_to(new, await published(new, root, 2))
+        assert not new.driver.state_barrier.doubt
+        new.driver.learn(heard)
+        await until(lambda: "is older than version 2" in new.driver.state_barrier.doubt)
 
 
 async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):

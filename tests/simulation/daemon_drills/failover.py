@@ -40,7 +40,7 @@ def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     heads.retire(old)
     assert (daemon.code, old.command("daemon").code) == (8, 8)
     assert heads.step() == 4
-    s.sleep(2)
+    s.sleep(11)
     assert "is older than" not in str(s.call(s.head, "node").problems)
 
 
@@ -86,7 +86,7 @@ def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s, is_late):
     s.isolate(*s.fleet.hosts)
     replace(s, heads)
     s.world.scheduler.call_later(18 if is_late else 5, s.isolate)
-    s.sleep(40 if is_late else 0)
+    s.sleep(50 if is_late else 0)
     assert heads.step() == 4
     assert f"{URL} is older than version" in str(s.call(s.head, "node").problems)
 
