@@ -206,6 +206,7 @@ class Node:
         self.driver.swarm.downloader.planner.room = room.ask
         self.driver.swarm.expiry.committed = self._committed
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
+        self.driver.swarm.expiry.needs_before = retention.needs_before
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
         pins = PinStore(chunks.with_name("pins"))
         pin_mirror = PinMirror(self.driver, pins, space)

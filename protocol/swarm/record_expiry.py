@@ -39,6 +39,8 @@ class RecordExpiry:
         self._starts: dict[str, Order] = {}
         self.committed: Callable[[str], tuple[Order, Order] | None] = lambda _: None
         """Returns the versions of a stream's newest slot and its high-water mark. Pending steps lie between them."""
+        self.needs_before: Callable[[str, Order], bool] = lambda _stream, _start: False
+        """Whether a stream still depends on patches before this version, although later records form a chain."""
 
     def wants(self, header: Header) -> bool:
         """Whether to take an expired header. Until a chain is known, as when the catalog loads, any may be needed."""
@@ -75,4 +77,5 @@ class RecordExpiry:
         if any(part.node == self._node for each in known for part in each.parts):  # it may store only an older chain
             stored = (each for each in known if (state := self._patches.get(each.attempt)) and not state.missing_meta())
             start = chain_start(stored, latest) or start
-        self._starts[stream] = start
+        if start <= self._starts.get(stream, (0, 0)) or not self.needs_before(stream, start):
+            self._starts[stream] = start

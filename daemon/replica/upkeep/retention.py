@@ -51,6 +51,9 @@ HOME_SHARE: Final = CHUNKS_SHARE - SLACK_SHARE
 STEPS_SHARE: Final = 0.55
 """The limit for patches other than snapshots, so that a host still has room to download one."""
 
+_MAX_EXPIRED: Final = 8192
+"""A host that stays behind keeps so many headers for an older chain."""
+
 _MEMORY_PER_CHUNK: Final = 1024
 """One chunk is retained for this many bytes of `storage.memory_limit`, which bounds the chunk tables."""
 
@@ -279,6 +282,19 @@ class Retention:
                 gone = _least_useful(unused, lambda each: states[each.attempt].stored_bytes(), size_bytes, spared_bytes)
                 await self._delete(replica, here, gone, pinned, {each.order for each in known if each.target == head})
             await asyncio.to_thread(self._store.free_spares)
+
+    def needs_before(self, stream: str, start: Order) -> bool:
+        """Whether to keep the records before the newest chain, whose snapshot may have been lost with its trainer."""
+        swarm = self._driver.swarm
+        if not self._publisher:  # a host cannot tell, until it has got that far
+            own = swarm.expiry.committed(stream)
+            is_behind = stream not in swarm.downloader.planner.seeding and (own is None or own[1] < start)
+            return is_behind and len(swarm.gossip.expired(stream)) <= _MAX_EXPIRED
+        if any(order < start for order in uncounted(self._driver, stream)):
+            return True
+        holdings = Holdings.of(swarm, stream)
+        newest, later = holdings.newest(), (each for each in swarm.gossip.routes(stream) if each.order >= start)
+        return newest is not None and find_recipe([newest.target], later, holdings.places) is None
 
     def _is_origin(self, known: Sequence[Transition]) -> bool:
         """Whether this is the head, or a trainer node, which is the origin of its own parts."""
