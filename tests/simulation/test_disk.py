@@ -2,6 +2,7 @@
 
 import mmap
 import shutil
+import threading
 from contextlib import closing
 from random import Random
 
@@ -127,6 +128,30 @@ def test_a_trigger_lands_before_each_operation_of_a_write(disk):
         disk.restore(seen[-1][1])
         assert (disk.root / "f").read_bytes() == b"old"
     assert [what for what, _ in seen] == ["create f.new", "write", "truncate", "sync f.new", "rename to f", "sync disk"]
+
+
+def test_a_capture_shows_one_moment_while_another_thread_writes(disk, monkeypatch):
+    first, second, save = disk.root / "a", disk.root / "b", disk.save
+
+    def write(data):
+        for path in first, second:
+            write_file(FILES, path, data, sync=True)
+
+    def save_slowly(path, found):
+        saved = save(path, found)
+        if path == str(first) and writer.ident is None:
+            writer.start()
+            writer.join(0.2)
+        return saved
+
+    write(b"old")
+    writer = threading.Thread(target=write, args=[b"new"])
+    monkeypatch.setattr(disk, "save", save_slowly)
+    image = disk.capture(Random(0), lose_all=True)
+    writer.join()
+    assert first.read_bytes() == second.read_bytes() == b"new"
+    disk.restore(image)
+    assert first.read_bytes() == second.read_bytes() == b"old"
 
 
 def test_memory_is_another_file_system_which_a_power_cut_empties(disks, disk, tmp_path):

@@ -21,10 +21,11 @@ import os
 import random
 import sqlite3
 import stat
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
@@ -39,6 +40,7 @@ _WAL_BYTES: Final = 1 << 20  # a longer write-ahead log is checkpointed
 _NEVER_MAPPED: Final = ".signed"  # it is large and often synced, so only its changed end is read
 
 Call = Callable[..., Any]
+Lock = AbstractContextManager[object]
 Key = tuple[int, int]  # the real device and inode number
 Table = dict[Key, tuple["Disk", Inode]]
 
@@ -59,8 +61,12 @@ class Observer:
 class Disk:
     """The file system below `root`. `operations` counts its changes and syncs."""
 
-    def __init__(self, table: Table, root: Path, capacity_bytes: int, device: int, *, in_memory: bool) -> None:
+    def __init__(
+        self, table: Table, root: Path, capacity_bytes: int, device: int, lock: Lock, *, in_memory: bool
+    ) -> None:
         self.root = root
+        self.lock = lock
+        """Makes each operation and each capture atomic. Stores through a mapping go on, as they may until a cut."""
         self.capacity_bytes = capacity_bytes
         self.device = device
         self.in_memory = in_memory
@@ -83,7 +89,8 @@ class Disk:
 
     def after(self, operations: int, callback: Callable[[str], object] | None) -> None:
         """Let so many operations pass, and call back just before the next with its name. The callback may raise."""
-        self._trigger = (self.operations + operations, callback)
+        with self.lock:
+            self._trigger = (self.operations + operations, callback)
 
     def has(self, path: str) -> bool:
         """Return whether a path exists on this disk."""
@@ -100,8 +107,9 @@ class Disk:
 
     def capture(self, rng: random.Random | None, *, lose_all: bool = False) -> Image:
         """Return what kill -9 would leave now, or with `rng` a power cut. The disk stays as it is."""
-        image = Image(journal=list(self.journal))
-        image.root = self._scan(str(self.root), image)
+        with self.lock:
+            image = Image(journal=list(self.journal))
+            image.root = self._scan(str(self.root), image)
         if rng is not None:
             if self.in_memory:
                 image.entries.clear()
@@ -131,14 +139,15 @@ class Disk:
 
     def sync(self) -> None:
         """Make everything durable, as the kernel does by itself in time. This reads every file."""
-        self.unsynced_names.clear()
-        self.journal.clear()
-        for path in self.root.rglob("*"):
-            found = os.lstat(path)
-            if tracked := self._table.get(_key(found)):
-                tracked[1].synced = bytearray(_contents(path, found))
-            elif path.name.endswith("-wal"):
-                self.synced_wal_bytes[str(path)] = found.st_size
+        with self.lock:
+            self.unsynced_names.clear()
+            self.journal.clear()
+            for path in self.root.rglob("*"):
+                found = os.lstat(path)
+                if tracked := self._table.get(_key(found)):
+                    tracked[1].synced = bytearray(_contents(path, found))
+                elif path.name.endswith("-wal"):
+                    self.synced_wal_bytes[str(path)] = found.st_size
 
     def begin(self, what: str, needs_bytes: int = 0) -> None:
         """Count an operation that is about to happen. Raises ENOSPC if it does not fit."""
@@ -217,9 +226,13 @@ class Disk:
 
 
 class Disks:
-    """A context in which the calls on each added folder go through its `Disk`. Each hook gets the real call first."""
+    """A context in which the calls on each added folder go through its `Disk`. Each hook gets the real call first.
 
-    def __init__(self) -> None:
+    Pass `scheduled` if threads run one at a time. They need no lock, and may be paused or killed within an operation.
+    """
+
+    def __init__(self, *, scheduled: bool = False) -> None:
+        self._lock: Lock = nullcontext() if scheduled else threading.RLock()
         self._table: Table = {}
         self._devices = itertools.count(1)
         self._undo = ExitStack()
@@ -228,7 +241,7 @@ class Disks:
         """Make `root` a disk, on which all that it holds is durable. One `in_memory` is empty after a power cut."""
         root.mkdir(parents=True, exist_ok=True)
         device = os.makedev(240, next(self._devices))  # a major number that Linux leaves to local use
-        return Disk(self._table, root, capacity_bytes, device, in_memory=in_memory)
+        return Disk(self._table, root, capacity_bytes, device, self._lock, in_memory=in_memory)
 
     def __enter__(self) -> Self:
         hooks: list[tuple[object, str, Call]] = [
@@ -284,20 +297,22 @@ class Disks:
         if not (entry := self._entry(path)) or os.access(path, os.F_OK, follow_symlinks=False):
             return call()
         disk, folder, name = entry
-        disk.begin(f"create {name}", 1)
-        result = call()
-        inode = disk.track(found := os.lstat(path))
-        inode.synced += _contents(path, found)
-        disk.journal.append(Change([(folder, name, 0)]))
-        disk.unsynced_names[inode.number] = folder
+        with disk.lock:
+            disk.begin(f"create {name}", 1)
+            result = call()
+            inode = disk.track(found := os.lstat(path))
+            inode.synced += _contents(path, found)
+            disk.journal.append(Change([(folder, name, 0)]))
+            disk.unsynced_names[inode.number] = folder
         return result
 
     def _open(self, real: Call, path: AnyPath, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
         call = partial(real, path, flags, mode, dir_fd=dir_fd)
         if flags & os.O_TRUNC and (tracked := self._find(_at(path, dir_fd))):
-            tracked[0].begin("truncate")
-            fd = call()
-            tracked[0].resize(tracked[1], 0)
+            with tracked[0].lock:
+                tracked[0].begin("truncate")
+                fd = call()
+                tracked[0].resize(tracked[1], 0)
             return fd
         return self._create(_at(path, dir_fd), call) if flags & os.O_CREAT else call()
 
@@ -329,15 +344,16 @@ class Disks:
         disk, replaced = source[0], self._find(new, follow=False)
         disk.observer.before("rename", old, new)
         before = [(source[1], source[2], moved[1].number)] if moved else []
-        self._replace_entry("rename to", new, partial(real, old, new), before)
-        if moved:
-            _touch(moved[1])
-            if replaced and replaced[1].number not in disk.unsynced_names:
-                disk.unsynced_names.pop(moved[1].number, None)
-            elif source[1] != target[1] or not Path(new).is_dir():  # a slot is found under either name
-                disk.unsynced_names[moved[1].number] = target[1]
-        else:
-            disk.journal.clear()  # the rename of an untracked file cannot be undone, so nothing before it can
+        with disk.lock:
+            self._replace_entry("rename to", new, partial(real, old, new), before)
+            if moved:
+                _touch(moved[1])
+                if replaced and replaced[1].number not in disk.unsynced_names:
+                    disk.unsynced_names.pop(moved[1].number, None)
+                elif source[1] != target[1] or not Path(new).is_dir():  # a slot is found under either name
+                    disk.unsynced_names[moved[1].number] = target[1]
+            else:
+                disk.journal.clear()  # the rename of an untracked file cannot be undone, so nothing before it can
         disk.observer.after("rename", old, new)
 
     def _replace_entry(self, what: str, path: str, call: Call, before: list[tuple[int, str, int]]) -> None:
@@ -346,14 +362,15 @@ class Disks:
             call()
             return
         disk, folder, name = entry
-        disk.begin(f"{what} {name}")
-        removed = None
-        with suppress(FileNotFoundError):
-            removed = disk.save(path, found := os.lstat(path))
-        call()
-        if removed and self._table.pop(_key(found), None):
-            disk.used_bytes -= removed.inode.size_bytes
-        disk.journal.append(Change([*before, (folder, name, removed.inode.number if removed else 0)], removed))
+        with disk.lock:
+            disk.begin(f"{what} {name}")
+            removed = None
+            with suppress(FileNotFoundError):
+                removed = disk.save(path, found := os.lstat(path))
+            call()
+            if removed and self._table.pop(_key(found), None):
+                disk.used_bytes -= removed.inode.size_bytes
+            disk.journal.append(Change([*before, (folder, name, removed.inode.number if removed else 0)], removed))
 
     # data
 
@@ -362,9 +379,10 @@ class Disks:
             return call()
         disk, inode = tracked
         start = os.lseek(fd, 0, os.SEEK_CUR) if start is None else start
-        disk.begin(what, start + size - inode.size_bytes)
-        result = call()
-        disk.resize(inode, os.fstat(fd).st_size, start)
+        with disk.lock:
+            disk.begin(what, start + size - inode.size_bytes)
+            result = call()
+            disk.resize(inode, os.fstat(fd).st_size, start)
         return result
 
     def _pwrite(self, real: Call, fd: int, data: bytes, *offset: int) -> Any:
@@ -398,16 +416,17 @@ class Disks:
             return
         disk, inode = tracked
         path = os.readlink(f"/proc/self/fd/{fd}")
-        disk.begin(f"sync {path.rpartition('/')[2]}")
-        disk.observer.before("sync", path)
-        if stat.S_ISDIR(found.st_mode):
-            disk.journal.clear()
-            disk.unsynced_names = {each: at for each, at in disk.unsynced_names.items() if at != inode.number}
-        elif not disk.in_memory:
-            start = inode.clean_bytes if path.endswith(_NEVER_MAPPED) else 0
-            inode.synced[start:] = _contents(f"/proc/self/fd/{fd}", found, start)
-            inode.clean_bytes = found.st_size
-        disk.observer.after("sync", path)
+        with disk.lock:
+            disk.begin(f"sync {path.rpartition('/')[2]}")
+            disk.observer.before("sync", path)
+            if stat.S_ISDIR(found.st_mode):
+                disk.journal.clear()
+                disk.unsynced_names = {each: at for each, at in disk.unsynced_names.items() if at != inode.number}
+            elif not disk.in_memory:
+                start = inode.clean_bytes if path.endswith(_NEVER_MAPPED) else 0
+                inode.synced[start:] = _contents(f"/proc/self/fd/{fd}", found, start)
+                inode.clean_bytes = found.st_size
+            disk.observer.after("sync", path)
 
     def _connect(self, real: Call, path: AnyPath, **options: Any) -> Any:
         if not (entry := self._entry(_at(path))):
@@ -473,28 +492,32 @@ class _Database(sqlite3.Connection):
             self._is_durable = statement.endswith("FULL")
             return self.cursor()
         if statement.startswith("PRAGMA wal_checkpoint"):
-            self._disk.synced_wal_bytes[self._wal] = 0
+            with self._disk.lock:
+                self._disk.synced_wal_bytes[self._wal] = 0
+                return super().execute(statement, values)
         return super().execute(statement, values)
 
     def commit(self) -> None:
-        self._disk.begin("commit")
-        if not self._disk.free_bytes:
-            error = sqlite3.OperationalError("database or disk is full")
-            error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
-            raise error
-        super().commit()
-        with suppress(FileNotFoundError):
-            if (size_bytes := os.stat(self._wal).st_size) > _WAL_BYTES:
-                self.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-            elif self._is_durable:
-                self._disk.synced_wal_bytes[self._wal] = size_bytes
+        with self._disk.lock:
+            self._disk.begin("commit")
+            if not self._disk.free_bytes:
+                error = sqlite3.OperationalError("database or disk is full")
+                error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
+                raise error
+            super().commit()
+            with suppress(FileNotFoundError):
+                if (size_bytes := os.stat(self._wal).st_size) > _WAL_BYTES:
+                    self.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                elif self._is_durable:
+                    self._disk.synced_wal_bytes[self._wal] = size_bytes
         if self._wal.endswith("catalog.sqlite-wal"):
             self._disk.observer.committed(self, is_synced=self._is_durable)
 
     def close(self) -> None:
         with suppress(ValueError):
             self._disk.databases.remove(self)
-        super().close()
+        with self._disk.lock:
+            super().close()
 
 
 def _hooked(hook: Call, real: Call) -> Call:

@@ -39,7 +39,7 @@ class World:
         self.random = Random(f"story {seed}")  # noqa: S311
         self.scheduler = Scheduler(Random(f"threads {seed}"), self._spinning)  # noqa: S311
         self.network = Network(self.scheduler, scenario.delay_s)
-        self.disks = Disks()
+        self.disks = Disks(scheduled=True)
         self.processes: list[Process] = []
         """Those that are running."""
         self.on_signature: Callable[[object], None] = lambda _record: None

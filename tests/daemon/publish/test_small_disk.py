@@ -70,8 +70,7 @@ class Rig:
         """Collect what a power cut would leave after every so many operations."""
 
         def capture(_what):
-            with contextlib.suppress(FileNotFoundError):  # another thread has changed the disk meanwhile
-                cuts.append(self.cut(len(cuts) % 3 and len(cuts)))
+            cuts.append(self.cut(len(cuts) % 3 and len(cuts)))
             self.disk.after(operations, capture)
 
         cuts = []
