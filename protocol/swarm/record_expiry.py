@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from typing import Final
 
 from ..chain.shortest_path import NOTHING
 from ..gossip.state import Gossip
 from ..gossip.window import Order
 from ..wire.manifest import Header, Route, Transition
 from .patch_state import PatchState
+
+_RECORDS_PER_TICK: Final = 128
+"""While an older chain is needed, the next check waits one tick for this many patch records, which bounds its cost."""
 
 
 def chain_start(patches: Iterable[Transition], latest: bytes) -> Order | None:
@@ -37,6 +41,7 @@ class RecordExpiry:
         self._node = node
         self._follows = follows
         self._starts: dict[str, Order] = {}
+        self._pauses: dict[str, int] = {}  # in ticks
         self.committed: Callable[[str], tuple[Order, Order] | None] = lambda _: None
         """Returns the versions of a stream's newest slot and its high-water mark. Pending steps lie between them."""
         self.needs_before: Callable[[str, Order], bool] = lambda _stream, _start: False
@@ -58,13 +63,14 @@ class RecordExpiry:
         gossip = self._gossip
         for stream in self._starts.keys() - gossip.streams.keys():
             del self._starts[stream]
+        self._pauses = {stream: ticks - 1 for stream, ticks in self._pauses.items() if ticks}
         for stream in gossip.streams:
             if not (expired := gossip.expired(stream)):
                 continue
             if not self._follows(stream):  # no more bodies arrive, and those that are here describe stored chunks
                 gossip.forget(stream, [name for name, each in expired if not gossip.knows(each.digest)])
                 continue
-            if any(self.wants(each) for _, each in expired):
+            if stream not in self._pauses and any(self.wants(each) for _, each in expired):
                 self._find_start(stream)
             own = self.committed(stream)
             unwanted = ((name, (each.epoch, each.version)) for name, each in expired if not self.wants(each))
@@ -79,3 +85,5 @@ class RecordExpiry:
             start = chain_start(stored, latest) or start
         if start <= self._starts.get(stream, (0, 0)) or not self.needs_before(stream, start):
             self._starts[stream] = start
+        else:
+            self._pauses[stream] = len(known) // _RECORDS_PER_TICK

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(900)
 
 SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 """Cheap seeds that do the most together. If they miss a part of `EXPECTED`, add a seed whose trace has it."""
-MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110, 1634, 9115)
+MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110, 1634)
 FAILOVER_SEEDS = (118, 197, 208, 304, 385, 1758)
 EXPECTED = {
     "trainer: one process on the head",

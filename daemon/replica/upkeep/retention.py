@@ -284,17 +284,33 @@ class Retention:
             await asyncio.to_thread(self._store.free_spares)
 
     def needs_before(self, stream: str, start: Order) -> bool:
-        """Whether to keep the records before the newest chain, whose snapshot may have been lost with its trainer."""
+        """Whether to keep the records before the newest chain, whose snapshot may be lost with its trainer."""
         swarm = self._driver.swarm
+        known = swarm.gossip.routes(stream)
+        is_spread = stream in swarm.gossip.mirrors or any(each.parts[1:] for each in known)  # the head may lack patches
         if not self._publisher:  # a host cannot tell, until it has got that far
             own = swarm.expiry.committed(stream)
             is_behind = stream not in swarm.downloader.planner.seeding and (own is None or own[1] < start)
-            return is_behind and len(swarm.gossip.expired(stream)) <= _MAX_EXPIRED
+            return is_spread and is_behind and len(swarm.gossip.expired(stream)) <= _MAX_EXPIRED
         if any(order < start for order in uncounted(self._driver, stream)):
             return True
-        holdings = Holdings.of(swarm, stream)
-        newest, later = holdings.newest(), (each for each in swarm.gossip.routes(stream) if each.order >= start)
-        return newest is not None and find_recipe([newest.target], later, holdings.places) is None
+        later, reachable = [each for each in known if each.order >= start], Holdings.of(swarm, stream)
+        for holdings in reachable, *self._without_trainers(stream, known):
+            if newest := holdings.newest():
+                if find_recipe([newest.target], later, holdings.places) is None:
+                    return True
+            elif holdings is reachable and is_spread:
+                return True  # as after a restart, when the hosts and the mirror have yet to say what they have
+        return False
+
+    def _without_trainers(self, stream: str, known: Sequence[Transition]) -> list[Holdings]:
+        """Return what outlasts the other trainer nodes of a sharded stream, among the connected nodes and among all.
+
+        A host that is cut off may have the steps' only base.
+        """
+        swarm, trainers = self._driver.swarm, {part.node for each in known if each.parts[1:] for part in each.parts}
+        choices = (None, swarm.gossip.nodes) if trainers else ()
+        return [Holdings.of(swarm, stream, nodes).without(trainers - {swarm.node}) for nodes in choices]
 
     def _is_origin(self, known: Sequence[Transition]) -> bool:
         """Whether this is the head, or a trainer node, which is the origin of its own parts."""
@@ -313,9 +329,8 @@ class Retention:
         is_sound = not any(slot.suspect or slot.withdrawn for slot in replica.slots.slots() if not slot.twin)
         if not (chain or (from_slot and is_sound and replica.slots.is_only_copy)):  # peers may have what is missing
             chain = entry_routes(driver.view.entry_patches(stream), head)
-        if trainers := {part.node for each in known if each.parts[1:] for part in each.parts}:
-            for nodes in None, driver.swarm.gossip.nodes:  # a host that is cut off may have the steps' only base
-                chain |= _attempts(Holdings.of(driver.swarm, stream, nodes).without(trainers - {driver.node}).newest())
+        if lasting := self._without_trainers(stream, known):
+            chain |= _attempts(*(each.newest() for each in lasting))
             chain |= {each.attempt for each in bootstrap_chain(known, head)}
         return vital | chain | _attempts(from_slot)
 

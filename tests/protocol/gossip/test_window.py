@@ -1,6 +1,7 @@
 """The window counts versions, and records that a version needs outlast it within a fixed limit."""
 
 import random
+from unittest.mock import Mock
 
 import pytest
 from protocol.gossip.test_state import CA, NODE, Node, announce, exchange, learn
@@ -86,6 +87,20 @@ def test_a_chain_longer_than_the_window_reaches_new_hosts_until_a_snapshot_repla
         assert versions(host) == [7, 8, 9]
         assert not host.store.keys() & {name for each in chain[:6] for name in (*each.chunks, *each.lists)}
     assert not world.offences
+
+
+def test_an_older_chain_stays_while_it_is_needed_and_a_long_one_is_checked_rarely(world, monkeypatch):
+    monkeypatch.setattr("patchswarm.protocol.swarm.record_expiry._RECORDS_PER_TICK", 1)
+    (head,) = world.fleet()
+    needs_before = head.swarm.expiry.needs_before = Mock(return_value=True)
+    for _ in range(9):
+        world.publish(head, chunks=1, source=b"")
+    world.run(30)
+    assert versions(head) == list(range(1, 10))
+    assert needs_before.call_count <= 5
+    needs_before.return_value = False
+    world.run(12)
+    assert versions(head) == [7, 8, 9]
 
 
 def test_a_publisher_that_never_makes_a_snapshot_fills_no_memory_and_is_still_followed(world, monkeypatch):

@@ -119,3 +119,39 @@ def the_connection_of_a_publish_outlasts_a_short_partition(s):
     assert s.world.scheduler.now_s > 27
     s.sleep(16)
     s.publish()
+
+
+@drill(kind=Kind.TOKEN, window=8)
+def the_heads_expired_snapshot_outlasts_a_newer_one_that_dies_with_its_trainer(s):
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish()
+    s.sleep(2)
+    s.cut_power(node)
+    s.trainer.start_job([node])
+    s.call(s.head, "pin", STREAM, 1)  # the share is gone, so the head downloads the snapshot
+    s.call(s.head, "unpin", STREAM, 1)
+    version = s.publish(9)  # the trainer adds a snapshot before the first one expires
+    s.sleep(2)
+    s.lose(node)
+    s.reboot(s.head)
+    s.sleep(2)
+    fill_disk(host := experiments.new_host(s.fleet))
+    s.sleep(4)  # it must keep the records until it can download
+    s.fleet.heal()
+    s.expect(host, version)
+
+
+@drill("head_restarts", True, kind=Kind.TOKEN, window=8)
+@drill("head_stays", False, kind=Kind.TOKEN, window=8)
+def expired_steps_wait_on_the_head_for_the_only_host_with_their_base(s, restarts):
+    s.trainer.start_job([node := s.trainer.new_node()])
+    s.publish()
+    s.stop(host := s.host())
+    version = s.publish(10)  # the trainer adds a snapshot before the first one expires
+    s.sleep(4)
+    s.lose(node)
+    if restarts:
+        s.reboot(s.head)
+    s.sleep(4)
+    host.start()
+    s.expect(host, version, 10)
