@@ -15,6 +15,7 @@ from typing import Final
 
 import structlog
 
+from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
 from ...protocol.gossip.window import Order
@@ -388,6 +389,8 @@ class Node:
         if self._is_head and storage.baseline != "standby":
             slots.prefer_one()
         slots.is_only_copy = self.publisher.is_head_of(stream)  # until its chain has been counted
+        if not (self._is_head or slots.on_demand):  # `open` may undo an interrupted update, and must sync that
+            slots.is_only_copy = is_sharded(self.driver.swarm.gossip, stream)
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None

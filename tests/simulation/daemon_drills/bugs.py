@@ -62,7 +62,7 @@ BUGS = {
     ),
     "token is not refused": (
         "a_second_replacement_waits_for_the_store_and_inherits_everything",
-        (state_writer, "_read_after", skipped),
+        (state_writer, "merge", nothing),
     ),
 }
 """By what the audit must say: the drill, and the attribute to replace."""

@@ -24,6 +24,22 @@ def a_host_catches_up_and_loses_power_alone(s, on_demand):
     assert s.read(host) == 4, host.failure
 
 
+@drill(kind=Kind.SHARDED, retain_versions=1)
+def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s):
+    s.publish(2)
+    host = s.host(on_demand=False, settings="slots = 1\n")
+    s.follow(host)
+    s.expect(host, s.publish())
+    s.sleep(4)
+    crashes = s.crashes(host, lambda: s.expect(host, s.publish()))
+    s.isolate(host)
+    s.rewind(host, [each for each in crashes if each[0].endswith(".safetensors")][-1], 3)
+    host.disk.sync()
+    host.start()
+    s.reboot(host, keeps_names=True)
+    s.expect(host, 3)
+
+
 @drill("in_place", 0.02)
 @drill("into_a_new_copy", 0.3)
 def a_rebuild_of_the_only_copy_is_interrupted(s, share):
