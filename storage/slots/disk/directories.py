@@ -372,7 +372,8 @@ class Directories:
             phase = Phase.TWIN if any(each.is_ready for each in good) else Phase.READY
             return msgspec.structs.replace(state, phase=phase)
         except (StorageError, OSError) as error:  # the journal is torn, there is no room, or a file was lost
-            if state.phase is Phase.UNDO and isinstance(error, OSError) and error.errno in _TRANSIENT:
+            can_pass = isinstance(error, OSError) and error.errno in _TRANSIENT
+            if state.phase is Phase.UNDO and (can_pass or (self.is_durable and isinstance(error, NoSpaceError))):
                 raise  # it is the only copy: the caller tries again later
             return None
 

@@ -1,5 +1,6 @@
 """Hosts commit steps and rebuild their files, and lose power or room meanwhile."""
 
+import errno
 from functools import partial
 
 from daemon_simulator.scenario import STREAM, Kind
@@ -24,8 +25,13 @@ def a_host_catches_up_and_loses_power_alone(s, on_demand):
     assert s.read(host) == 4, host.failure
 
 
-@drill(kind=Kind.SHARDED, retain_versions=1)
-def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s):
+@drill("synced", False, kind=Kind.SHARDED, retain_versions=1)
+@drill("sync_fails", True, kind=Kind.SHARDED, retain_versions=1)
+def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s, is_full):
+    def sync(_):
+        if is_full:
+            raise OSError(errno.ENOSPC, "no space left")
+
     s.publish(2)
     host = s.host(on_demand=False, settings="slots = 1\n")
     s.follow(host)
@@ -35,7 +41,8 @@ def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s):
     s.isolate(host)
     s.rewind(host, [each for each in crashes if each[0].endswith(".safetensors")][-1], 3)
     host.disk.sync()
-    host.start()
+    with s.watching(host, sync, ("sync model",)):
+        host.start()
     s.reboot(host, keeps_names=True)
     s.expect(host, 3)
 
