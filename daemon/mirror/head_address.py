@@ -2,7 +2,7 @@
 
 Each start of the head encrypts them under a new key, and wraps that for each valid token and each member in its roster.
 For members of which it has never heard, it also wraps it for the locator in its node record, which changes with each
-revocation and each week. An old or replayed object costs a failed dial.
+revocation and each week, unless it knows of a former member. An old or replayed object costs a failed dial.
 """
 
 from __future__ import annotations
@@ -142,10 +142,12 @@ def _readers(
     """Return the locator keys and the node keys that may learn the addresses."""
     own, members = driver.identity, driver.swarm.gossip.members
     known, scopes = roster.decode(encoded_roster), tokens.copy()
-    # The nodes of a revoked issuing key still pass TLS, and get the head's record before they are turned away.
-    if not any(members.is_revoked(digest(issuer)) for issuer in known):
+    remaining = roster.remaining(known, members)
+    # A former member may have the head's latest record: from a lagging peer, or from before it was turned away.
+    former = {key for ends in known.values() for key in ends}.difference(remaining)
+    if not (former or len(remaining) >= roster.MAX_MEMBERS or any(map(members.is_revoked, map(digest, known)))):
         scopes += shared_scopes
-    return [locator_key(own, each) for each in scopes], roster.remaining(known, members)
+    return [locator_key(own, each) for each in scopes], remaining
 
 
 class AddressReader:

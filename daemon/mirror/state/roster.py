@@ -17,7 +17,8 @@ from ...config.home import Home, write_private
 from ...errors import HomeError
 
 MAX_MEMBERS: Final = 100_000
-"""Beyond this, the memberships that end first are forgotten. 1,000 hosts that are replaced daily make 90,000."""
+"""Beyond this, the memberships that end first are forgotten. Replacing 1,000 hosts daily leaves 90,000 valid."""
+_KEPT_S: Final = 35 * 24 * 3600  # an expired member is remembered until the last shared key that it had has ended
 PATH: Final = "invites/members.roster"
 
 Roster = dict[bytes, dict[Key, int]]
@@ -34,7 +35,7 @@ class RosterFile:
             self.data = self._path.read_bytes()
 
     def update(self, added: Iterable[Roster], removed: Iterable[Member] = (), now_s: int = 0) -> None:
-        """Change the roster, and drop what has expired."""
+        """Change the roster, and drop what expired long ago."""
         roster = decode(self.data)
         for issuer, ends in (item for each in added for item in each.items()):
             known = roster.setdefault(issuer, {})
@@ -53,7 +54,7 @@ def encode(roster: Roster, most: int = MAX_MEMBERS, now_s: int = 0) -> bytes:
     """Return all issuing keys, and the `most` memberships that end last."""
     kept: Roster = {issuer: {} for issuer in roster}
     for end, issuer, key in _latest(roster)[:most]:
-        if end > now_s:
+        if end + _KEPT_S > now_s:
             kept[issuer][key] = end
     return msgspec.msgpack.encode(kept)
 

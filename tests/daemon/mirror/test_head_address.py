@@ -107,18 +107,27 @@ async def test_a_backup_from_before_the_rights_ended_tells_only_those_who_remain
         heads.withdraw(tokens["withdrawn"])
         await revoke(head, invite_key_id(decode_token(tokens["withdrawn elsewhere"]).invite))
         await revoke(head, digest(public(key)))
-        readers["unknown member"] = advertised(head), STRANGER
-        for name, days in ("away", 20), ("certificate ended", 36):
-            with mock.patch("patchswarm.daemon.net.driver.time", **{"time.return_value": time.time() - days * 86400}):
-                readers[name] = head.driver.locator, STRANGER
+        readers["revoked, with the latest record"] = advertised(head), key
         readers["never started"] = readers["spent"][0], await joined(heads, tokens["spent"])
-    remaining = {"valid", "young", "offline", "unknown member", "away", "never started"}
+    remaining = {"valid", "young", "offline", "never started"}
     assert await who_finds_the_replacement(heads, readers) == remaining
     heads.back_up()  # which is as young as the mirror's state
     monkeypatch.setattr(head_address, "_FIRST_MEMBERS", 1)
     assert await who_finds_the_replacement(heads, readers, writes=2) == remaining
     with pytest.raises(UnreachableError, match="this token or node is expired, spent"):
         await head_address.AddressReader()(head.driver.node, *readers["spent"])
+
+
+@pytest.mark.parametrize(("expired_days", "found"), [(1, set()), (36, {0, 20})])
+async def test_a_recent_record_serves_unknown_members_unless_an_expired_node_may_have_it(heads, expired_days, found):
+    readers, now_s = {}, int(time.time())
+    roster.RosterFile(heads.home).update([{b"": {public(STRANGER): now_s - expired_days * 86400}}])
+    async with heads.running() as head:
+        await head.driver.state_barrier.save()
+        for days in 0, 20, 36:
+            with mock.patch("patchswarm.daemon.net.driver.time", **{"time.return_value": now_s - days * 86400}):
+                readers[days] = head.driver.locator, STRANGER
+    assert await who_finds_the_replacement(heads, readers) == found
 
 
 async def test_the_node_of_a_revoked_issuing_key_gains_nothing_from_the_latest_record(heads):
