@@ -408,9 +408,11 @@ class VersionEncoder:
             manifest, transition = await asyncio.to_thread(self._describe, found, register_only=register_only)
             slot = await self._announcer.commit(manifest, [transition], persist)
         except Exception:
-            if building:
-                await asyncio.to_thread(building.abort)
-            await self._give_up()
+            try:
+                if building:
+                    await asyncio.to_thread(building.abort)
+            finally:
+                await self._give_up()
             raise
         if slot is None:
             return await self._replace_slot(manifest, transition), transition

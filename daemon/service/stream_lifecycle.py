@@ -255,6 +255,7 @@ class StreamLifecycle:
         if not self._is_stored(stream):
             return None
         slots = StreamSlots(self._host.config.storage.slot_dir / stream, stream, self._context.catalog)
+        slots.is_only_copy = True  # it may be, and `open` may undo an interrupted update
         slots.open()
         slots.leases.expire(time.time())
         return slots

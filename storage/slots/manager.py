@@ -346,15 +346,15 @@ class StreamSlots(SlotTable):
         journal = Journal(beside.path / JOURNAL_NAME, self._files)
         try:
             reshape(self._files, beside.path, change, building.mapped, journal, self._threads, overwrite_kept=False)
+            with self._lock:
+                building.journal.close()
+                self._directories.give_back(old)
+                building.mapped, building.journal, building.keep_old = beside.mapped, journal, False
+                self._under = beside
         except BaseException:
             journal.close()
             self._directories.give_back(beside)
             raise
-        with self._lock:
-            building.journal.close()
-            self._directories.give_back(old)
-            building.mapped, building.journal, building.keep_old = beside.mapped, journal, False
-            self._under = beside
 
     def _spare_of(self, source: Directory) -> Directory | None:
         """Return a writable directory with the same manifest as `source`, preferring a standby slot."""
