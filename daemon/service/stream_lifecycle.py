@@ -235,7 +235,7 @@ class StreamLifecycle:
         This node was offline or had a lease during the deletion, or the name was reused at once.
         """
         replica = self._host.replicas.get(stream)
-        slots = replica.slots if replica else self._open_slots(stream)
+        slots = replica.slots if replica else self._open_slots(stream, is_kept=True)
         before = slots and (slots.current(), slots.slots())
         left = await finish(asyncio.to_thread(slots.inventory.delete_through, epoch)) if slots else 0
         if replica is not None and (replica.current(), replica.slots.slots()) != before:
@@ -251,11 +251,11 @@ class StreamLifecycle:
     def _is_stored(self, stream: str) -> bool:
         return (self._host.config.storage.slot_dir / stream).is_dir()
 
-    def _open_slots(self, stream: str) -> StreamSlots | None:
+    def _open_slots(self, stream: str, *, is_kept: bool = False) -> StreamSlots | None:
         if not self._is_stored(stream):
             return None
         slots = StreamSlots(self._host.config.storage.slot_dir / stream, stream, self._context.catalog)
-        slots.is_only_copy = True  # it may be, and `open` may undo an interrupted update
+        slots.is_only_copy = is_kept  # `open` may undo an interrupted update, and must then sync that
         slots.open()
         slots.leases.expire(time.time())
         return slots
