@@ -64,6 +64,11 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Whether `version` is acceptable."""
         return self.first_from(version) == version
 
+    def names(self, version: int) -> bool:
+        """Whether the request asks for this very version, as opposed to a range that happens to include it."""
+        is_listed = self.exact_version is not None or self.any_of is not None
+        return self.satisfied_by(version) and (is_listed or self.min_version == self.max_version == version)
+
     def __str__(self) -> str:
         given = {name: getattr(self, name) for name in _BOUNDS}
         return ", ".join(
