@@ -41,6 +41,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """In the list of versions: the digest of its digest table, which is equal for versions with the same bytes."""
     on_demand: bool = False
     """It is committed here without files. A lease has them rebuilt."""
+    engine_settings: str = ""
+    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
 
 
 class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,6 +63,8 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     """The files without tensors that changed too, such as `config.json`. Null if that is not known."""
     relative: bool = False
     """Whether it has steps instead of values."""
+    engine_settings: str = ""
+    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
@@ -320,6 +324,8 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Publish even if shards or weights are missing."""
     job: Annotated[str, msgspec.Meta(max_length=512)] = ""
     """On a node with a publish token, the training job. The default is the header Patchswarm-Job."""
+    engine_settings: Annotated[str, msgspec.Meta(max_length=2048)] | None = None
+    """An encoded `Declaration`. Null keeps that of the latest version, and "" withdraws it."""
 
 
 class PublishProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -350,6 +356,8 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds per stage, by its name."""
     warnings: list[str] = []
     """Likely mistakes, such as optimizer state in the checkpoint. One line each."""
+    engine_settings: str = ""
+    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
 
 
 class PublishLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -38,6 +38,7 @@ SERIAL_BITS: Final = 24
 """The low bits of a node record's serial, which count the records signed within one second."""
 
 Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
+Declared = Annotated[str, msgspec.Meta(max_length=2048)]
 Site = Annotated[str, msgspec.Meta(max_length=64)]
 Address = Annotated[str, msgspec.Meta(max_length=128)]
 ShortId = Annotated[str, msgspec.Meta(max_length=16)]
@@ -312,8 +313,8 @@ class ManifestPart(msgspec.Struct, frozen=True, array_like=True):
     digests: Digest
 
 
-class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """A version's content, and nothing else. Its digest is the version's identity."""
+class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """A version's content, without the patches that lead to it. Its digest is the version's identity."""
 
     domain: ClassVar[bytes] = b"patchswarm manifest 1\0"
     stream: StreamName
@@ -324,6 +325,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     label: Label
     size: Counter
     parts: Annotated[tuple[ManifestPart, ...], msgspec.Meta(min_length=1, max_length=64)]
+    engine_settings: Declared = ""
+    """The trainer's declaration as JSON, or empty. Releases up to 0.4.0 relay it without reading it."""
 
 
 class Route(IntEnum):
