@@ -11,7 +11,7 @@ import msgspec
 
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
-from ...protocol.wire.reports import MAX_REACHED, UpdateCall
+from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
 
@@ -37,6 +37,12 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `patchswarm serve` is starting the engine. The gateway then holds the requests that ask to wait."""
     reloading: bool = False
     """Whether the engine reloads in its turn. The gateway holds requests meanwhile, so routers prefer the others."""
+    settings: str = ""
+    """"match" if its settings are the declared ones; "refused" if they contradict a binding declaration; "differs" if
+    they contradict an advisory one, or are unlike most engines'; "unchecked" if they cannot be compared with the
+    declaration; empty otherwise."""
+    settings_note: str = ""
+    """The flags in question, or why it is unchecked."""
 
 
 class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +72,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """The version of patchswarm that its daemon runs; "older" if that is before 0.4.0, and null if it is not known."""
     awaited_folder: str = ""
     """The folder for which a trainer's update call waits there, unless the latest version will answer that call."""
+    warning: str = ""
+    """The `settings_note` of an engine that serves all the same."""
 
 
 class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +83,8 @@ class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int | None
     latest: int | None
     hosts: list[FleetHost]
+    warnings: list[str] = []
+    """The engines' `settings_note`s in a few lines, with the hosts that have each."""
 
 
 class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +98,8 @@ class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):
     total: int
     """Online hosts that count."""
     stragglers: list[FleetHost]
+    refused: list[FleetHost] = []
+    """The hosts that do not count because they contradict the declared engine settings."""
 
 
 class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -164,6 +176,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """What the engine's own delta checks have found."""
     calls: list[UpdateCall] = []
     """The trainer's update calls that wait for a version that is not published."""
+    settings: dict[str, SettingsReport] = {}
+    """By stream, the engine's settings and whether they are the declared ones."""
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):

@@ -150,13 +150,15 @@ class FleetService:
         return {gateway_id(self._driver.node, url).hex(): each for url, each in self._gateways.local().items()}
 
     def _describe(self, stream: str) -> StreamReport:
-        gateways, replica = self._gateways.of(stream), self._replicas.get(stream)
+        local, replica = self._gateways.of(stream), self._replicas.get(stream)
+        gateways = tuple(each for each in local if not each.is_aside)
+        aside = tuple(each for each in local if each.is_aside)
         if self._owns(stream) or (self._is_head and stream not in self._gossip.streams):
             role = Role.PUBLISHER
-        elif not (gateways or self._driver.swarm.follows(stream)):
+        elif not (local or self._driver.swarm.follows(stream)):
             return StreamReport(stream, Role.NONE)
         else:
-            role = Role.ROLLOUT if gateways or self._expects_gateway(stream) else Role.WORKER
+            role = Role.ROLLOUT if gateways or (not aside and self._expects_gateway(stream)) else Role.WORKER
         current = replica.newest() if replica else None
         committed = current.order if current else None
         failure = replica.failures.last if replica and committed != self._latest(stream) else None
@@ -165,13 +167,13 @@ class FleetService:
         moments = self._moments(stream, committed)
         if version == committed or not {"complete", "committed"} <= moments.keys():
             return StreamReport(
-                stream, role, committed, gateways, problem, publish_ms if version == committed else None
+                stream, role, committed, gateways, problem, publish_ms if version == committed else None, aside=aside
             )
         # A version is announced when its publish ends, so the stages add up although the download starts earlier.
         downloaded = moments["complete"]
         download_ms = _ms(downloaded - moments.get("announced", min(moments.values())))
         rebuild_ms = _ms(moments["committed"] - downloaded)
-        return StreamReport(stream, role, committed, gateways, problem, None, download_ms, rebuild_ms)
+        return StreamReport(stream, role, committed, gateways, problem, None, download_ms, rebuild_ms, aside)
 
     def _expects_gateway(self, stream: str) -> bool:
         """Return whether a gateway for the stream is missing here, or else this host has another job."""

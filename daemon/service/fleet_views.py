@@ -8,7 +8,7 @@ from typing import Final
 
 from ...protocol.gossip.fleet_table import HostState, RouterState
 from ...protocol.ids import short
-from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order
+from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role
 from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
 
 _NAMED: Final = 20
@@ -48,13 +48,14 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
         "rebuild": report.rebuild_ms,
         "load": max(loads, default=None),
     }
-    problems = [report.problem, *(each.problem for each in report.gateways)]
+    gateways = (*report.gateways, *report.aside)
+    problems = [report.problem, *(each.problem for each in gateways)]
     problems += [_unreachable(router) for each in report.gateways if is_ready(each) and (router := missed_by(each))]
     return FleetHost(
         name=host.name or next(iter(host.record.addresses), short(host.node)),
         node=host.node.hex(),
         site=host.record.site,
-        role=report.role.name.lower(),
+        role="rollout" if report.aside and report.role is Role.WORKER else report.role.name.lower(),
         online=host.online,
         source=host.source.value,
         last_contact_s=round(host.age_s, 3),
@@ -74,7 +75,7 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
                 restarting=host.online and each.serving is None and each.method == RESTART,
                 reloading=host.online and each.method == RELOAD,
             )
-            for each in report.gateways
+            for each in gateways
         ],
         problem=next(filter(None, problems), ""),
         seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},

@@ -157,7 +157,9 @@ class FleetTable:
             if report.role is Role.NONE or (record.unlisted and not online):
                 continue
             if (node in publishers or stream in record.seeding) and report.role is not Role.PUBLISHER:
-                report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)
+                report = StreamReport(
+                    stream, Role.PUBLISHER, report.committed, report.gateways, report.problem, aside=report.aside
+                )
             if node in heard_s:
                 age_s = now_s - heard_s[node]
             release = None if (entry and restarted) or record.unlisted else record.release

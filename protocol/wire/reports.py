@@ -37,19 +37,46 @@ class Role(IntEnum):
     WORKER = 3  # needs no gateway for it: part of a multi-host engine, a router, or a host that serves other streams
 
 
-class GatewayReport(msgspec.Struct, frozen=True, array_like=True):
+class SettingsReport(msgspec.Struct, frozen=True, array_like=True):
+    """An engine's settings, and how its own gateway finds them beside the stream's declaration."""
+
+    values: Annotated[bytes, msgspec.Meta(max_length=MAX_TEXT)] = b""
+    """The settings by which engines are compared with each other; empty if they are unknown."""
+    verdict: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    """"match", "differs", "refused" or "unchecked"; empty without a declaration."""
+    note: Annotated[str, msgspec.Meta(max_length=MAX_TEXT, pattern="^[ -~]*$")] = ""
+    refused_through: Order | None = None
+    """The newest version that the engine will not serve unless somebody changes its flags."""
+
+
+class GatewayReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """One engine on a host. `problem` is empty while it is ready; `load_ms` runs from commit to serving."""
 
+    min_fields: ClassVar[int] = 5
     url: Text
     serving: Order | None
     problem: Text = ""
     method: Annotated[str, msgspec.Meta(max_length=16)] = ""
     load_ms: Counter | None = None
+    settings: SettingsReport | None = None
+    held_at: Counter | None = None
+    """The version at which the engine is held."""
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether it contradicts a binding declaration, and no restart is going to end that."""
+        return self.settings is not None and self.settings.refused_through is not None
+
+    @property
+    def is_aside(self) -> bool:
+        """Whether it takes no training rollouts, so that no barrier waits for it."""
+        return self.is_refused or self.held_at is not None
 
 
-class StreamReport(msgspec.Struct, frozen=True, array_like=True):
+class StreamReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """One stream on a host. The durations belong to the committed version."""
 
+    min_fields: ClassVar[int] = 8
     stream: StreamName
     role: Role
     committed: Order | None = None
@@ -58,6 +85,9 @@ class StreamReport(msgspec.Struct, frozen=True, array_like=True):
     publish_ms: Counter | None = None
     download_ms: Counter | None = None
     rebuild_ms: Counter | None = None
+    aside: Annotated[tuple[GatewayReport, ...], msgspec.Meta(max_length=MAX_GATEWAYS)] = ()
+    """The gateways that take no training rollouts. They are not in `gateways`, and a host that has no others is a
+    WORKER, so that the barriers and routers of earlier releases leave them out too."""
 
 
 def gateway_id(node: bytes, url: str) -> bytes:
@@ -96,6 +126,7 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
     domain: ClassVar[bytes] = b"patchswarm report 1\0"
     min_fields: ClassVar[int] = 8
+    trims_nested: ClassVar[bool] = True
     observer: Digest
     round: Counter
     node: Digest

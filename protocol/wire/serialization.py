@@ -25,15 +25,21 @@ def pack(value: Any) -> bytes:
 
     A struct with `omit_defaults` loses its trailing fields that have their defaults, so a field added to it does not
     change the bytes of older values. msgspec does this only for structs that it encodes as maps. The first
-    `min_fields` fields of a struct that has this attribute always stay.
+    `min_fields` fields of a struct that has this attribute always stay. The structs inside it are trimmed too only if
+    it has `trims_nested`.
     """
+    return _encoder.encode(_trimmed(value, nested=getattr(value, "trims_nested", False)))
+
+
+def _trimmed(value: Any, *, nested: bool) -> Any:
     config = getattr(value, "__struct_config__", None)
-    if config is not None and config.omit_defaults and config.array_like:
-        fields, defaults = list(msgspec.structs.astuple(value)), list(value.__struct_defaults__)
+    if config is not None and config.array_like and (config.omit_defaults or nested):
+        fields = list(msgspec.structs.astuple(value))
+        defaults = list(value.__struct_defaults__) if config.omit_defaults else []
         while defaults and len(fields) > getattr(value, "min_fields", 0) and fields[-1] == defaults.pop():
             fields.pop()
         value = fields if config.tag is None else [config.tag, *fields]
-    return _encoder.encode(value)
+    return [_trimmed(each, nested=True) for each in value] if nested and isinstance(value, list | tuple) else value
 
 
 def unpack(data: bytes, kind: Any, *, limit: int = _LIMIT) -> Any:
