@@ -82,6 +82,7 @@ __all__ = [
     "TensorList",
     "TensorSums",
     "Tensors",
+    "TrainerMetrics",
     "UnauthorizedError",
     "UnavailableError",
     "UnknownFileError",
@@ -113,6 +114,7 @@ _MODULE_OF = {
     "RolloutError": "daemon.integrations.trl_rollout",
     "Shard": "daemon.trainer.tensors.shard",
     "Tensors": "daemon.client.tensors",
+    "TrainerMetrics": "daemon.trainer.metrics",
     "apply_delta": "daemon.client.applying",
     "check_sums": "daemon.client.sums",
     "share": "daemon.trainer.publisher",
@@ -206,6 +208,7 @@ if TYPE_CHECKING:
         StagingError,
     )
     from .daemon.trainer.export.megatron import MegatronModel
+    from .daemon.trainer.metrics import TrainerMetrics
     from .daemon.trainer.publisher import Publisher, share
     from .daemon.trainer.tensors.arrays import Raw
     from .daemon.trainer.tensors.shard import Shard

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial, wraps
 from math import inf, prod
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -47,6 +47,7 @@ from .export.side_files import CONFIG, narrowed_config
 from .file_filter import DEFAULT_EXCLUDES, is_delta, side_files_in
 from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
+from .metrics import TrainerMetrics
 from .outage import TRANSIENT, Patience
 from .retry import Attempts
 from .saved import Prepared, SavedCheckpoint, unquantized_base
@@ -57,6 +58,7 @@ from .tensors.shard_writer import SHARD_BYTES, Writer, Written
 from .transport.channel import Channel, NoChannelError
 from .transport.direct import DirectCheckpoint
 
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 _Name = str | os.PathLike[str]
 _Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
@@ -117,6 +119,21 @@ class _Staged(Prepared):
     specs: Mapping[str, Spec] = field(kw_only=True)
 
 
+def _timed(method: _Method) -> _Method:
+    """Count a method's calls as time that the trainer spends publishing."""
+
+    @wraps(method)
+    def call(self: Publisher, *args: Any, **kwargs: Any) -> Any:
+        with self._metrics.publishing():
+            return method(self, *args, **kwargs)
+
+    return cast("_Method", call)
+
+
+def _fleet_now(patience: Patience, stream: str) -> FleetStatus:
+    return patience.client.fleet(stream)
+
+
 class Publisher:
     """Publishes the versions of one stream. Use it from one thread at a time.
 
@@ -154,6 +171,7 @@ class Publisher:
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
         self._patience = Patience(client or Client(), retry_s)
+        self._metrics = TrainerMetrics(partial(_fleet_now, self._patience, stream))
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         self._last: Last | None = None
@@ -169,7 +187,13 @@ class Publisher:
     def client(self, client: Client) -> None:
         self._patience.client = client
 
+    @cached_property  # not a property, so that a subclass can keep an attribute of this name
+    def metrics(self) -> TrainerMetrics:
+        """What publishing has cost, and how well the fleet keeps up. Log `metrics.collect()` at each step."""
+        return self._metrics
+
     @naming_limits()
+    @_timed
     def publish(
         self,
         source: Source,
@@ -209,20 +233,22 @@ class Publisher:
             LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
         self.flush()
+        measure = self._metrics.recorder(base=base)
         if isinstance(source, str | os.PathLike):
             latest = self._known() if is_auto(dtype) else None
             request = _Request(label, latest, dtype, base=base, progress=progress, allow_incomplete=allow_incomplete)
             saved = self._saved(Path(source), request, exclude, keep, quantize_like)
-            return self._record(saved.publish(lambda path: self._send(path, request), base=base))
+            return self._record(saved.publish(lambda path: self._send(path, request), base=base), measure)
         request = _Request(
             label, self._known(), dtype, layout_change, base, progress, allow_incomplete=allow_incomplete
         )
         described = self._plan(source, request, keep, quantize_like)
         if isinstance(described, Export):
-            return self._record(self._publish_export(described, request))
-        return self._record(self._take(self._stage(described, request), request)())
+            return self._record(self._publish_export(described, request), measure)
+        return self._record(self._take(self._stage(described, request), request)(), measure)
 
     @naming_limits()
+    @_timed
     def publish_model(
         self,
         model: Any,
@@ -283,6 +309,7 @@ class Publisher:
         return self._record(self._publish_export(export(request.latest), request))
 
     @naming_limits()
+    @_timed
     def publish_async(
         self,
         source: Source,
@@ -309,6 +336,7 @@ class Publisher:
         return self._start(self._take(snapshot, request), label)
 
     @naming_limits()
+    @_timed
     def publish_model_async(
         self,
         model: Any,
@@ -354,7 +382,8 @@ class Publisher:
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
         if (pending := self._pending) is not None:
-            pending.exception()
+            with self._metrics.publishing():
+                pending.exception()
             self._pending = None
             pending.result()
         return None if self.last is None else self.last.version
@@ -373,7 +402,8 @@ class Publisher:
         An outage within `retry_s` does not count towards `timeout_s`.
         """
         wanted = self.flush() if version is None else version
-        return self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
+        with self._metrics.waiting():
+            return self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
 
     def fleet(self) -> FleetStatus:
         """List the version that each host has committed and serves."""
@@ -383,6 +413,7 @@ class Publisher:
         """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
         self._exporter.base(unwrap(model))
 
+    @_timed
     def stage(
         self,
         tensors: Mapping[str, Any] | Iterable[tuple[str, Any]],
@@ -418,6 +449,7 @@ class Publisher:
             shutil.rmtree(mine, ignore_errors=True)
             raise
 
+    @_timed
     def commit(
         self,
         *,
@@ -573,9 +605,11 @@ class Publisher:
         return publish
 
     def _start(self, publish: Callable[[], PublishResult], label: str) -> Future[int]:
+        measure = self._metrics.recorder()
+
         def finish() -> int:
             try:
-                return self._record(publish())
+                return self._record(publish(), measure)
             except Exception as error:  # the program may end without looking at the future
                 _log.error("publishing %r to stream %s failed: %s", label, self.stream, error)
                 raise
@@ -607,7 +641,8 @@ class Publisher:
             progress=request.progress,
         )
 
-    def _record(self, result: PublishResult) -> int:
+    def _record(self, result: PublishResult, measure: Callable[[PublishResult], None] | None = None) -> int:
+        (measure or self._metrics.recorder())(result)
         for warning in result.warnings:
             if self.last is None or warning not in self.last.warnings:
                 _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)

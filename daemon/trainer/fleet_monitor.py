@@ -1,0 +1,137 @@
+"""Count a stream's serving hosts and time its versions on a thread, so that a silent daemon holds up no trainer.
+
+It polls the host list. A barrier would change what it measures, because engines then reload at once, not in turns.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from ..client.fleet import FleetGateway, FleetHost, FleetStatus
+
+_ANSWER_S: Final = 0.25
+"""How long `collect` waits for the list."""
+_LATE_S: Final = 5.0
+"""A slower answer does not tell when a version came to be served."""
+_RECENT_S: Final = 60.0
+"""For how long a count stands in for one that is not here yet."""
+_GIVE_UP_S: Final = 4 * 3600.0
+_MAX_PENDING: Final = 64
+
+
+class FleetMonitor:
+    """Its thread runs only while a version is on its way or `collect` has asked."""
+
+    def __init__(self, fleet: Callable[[], FleetStatus]) -> None:
+        self._fleet = fleet
+        self._changed = threading.Condition()
+        self._pending: deque[tuple[tuple[int, int], float]] = deque(maxlen=_MAX_PENDING)
+        self._values: dict[str, float] = {}
+        self._awaited: set[str] = set()
+        """The hosts that serve, or did until their engine began to restart or reload."""
+        self._published_s = self._listed_s = 0.0
+        self._asked = self._answered = 0
+        self._is_late = False
+        self._thread: threading.Thread | None = None
+
+    def expect(self, version: tuple[int, int], began_s: float) -> None:
+        """Time an epoch and version that was just published, from the monotonic time `began_s`."""
+        with self._changed:
+            self._pending.append((version, began_s))
+            self._published_s = time.monotonic()
+            self._ask()
+
+    def hurry(self) -> None:
+        """Look now whether a pending version is served."""
+        with self._changed:
+            if self._pending:
+                self._ask()
+
+    def collect(self) -> dict[str, float]:
+        """Return the number of serving hosts, and the newest version that came to be served since the last call."""
+        with self._changed:
+            self._ask()
+            asked = self._asked
+            if not self._is_late:
+                self._is_late = not self._changed.wait_for(lambda: self._answered >= asked, _ANSWER_S)
+            values, self._values = self._values, {}
+            if time.monotonic() > self._listed_s + _RECENT_S:
+                values.pop("serving_hosts", None)
+            return values
+
+    def _ask(self) -> None:
+        self._asked += 1
+        self._changed.notify_all()
+        if self._thread is None or not self._thread.is_alive():  # a fork leaves it behind
+            self._thread = threading.Thread(target=self._run, name="patchswarm-metrics", daemon=True)
+            with contextlib.suppress(RuntimeError):  # no thread is left, or the interpreter is exiting
+                self._thread.start()
+
+    def _run(self) -> None:
+        while True:
+            asked, asked_s = self._asked, time.monotonic()
+            try:
+                status = self._fleet()
+            except Exception as error:  # metrics must not disturb training
+                logging.getLogger("patchswarm").debug("cannot list the fleet for metrics: %s", error)
+                status = None
+            with self._changed:
+                now_s = time.monotonic()
+                if status is None or now_s > min(asked_s + _LATE_S, self._published_s + _GIVE_UP_S):
+                    self._pending.clear()
+                self._values.pop("serving_hosts", None)
+                if status is not None:
+                    self._read(status, now_s)
+                self._answered, self._is_late = asked, False
+                self._changed.notify_all()
+                if status is not None and self._pending:
+                    # A long wait needs less precision, and a long list costs the daemon and this process more.
+                    pause_s = max(0.05, (now_s - self._published_s) / 10, len(status.hosts) / 1000)
+                    self._changed.wait_for(lambda: self._asked > self._answered, pause_s)
+                elif self._asked == self._answered:
+                    self._thread = None
+                    return
+
+    def _read(self, status: FleetStatus, now_s: float) -> None:
+        online = [host for host in status.hosts if host.online]
+        engines = [(host, each) for host in online for each in _rollout_engines(host)]
+        serving = {host.node for host, each in engines if _serves(each)}
+        is_complete = all(host.source != "pending" for host in online)
+        # A trainer node that hears of no other node has lost the head, and an older release reports no engines.
+        is_connected = any(host.role == "publisher" for host in online) or bool(engines)
+        if serving or (is_connected and all(host.source == "report" for host in online)):
+            self._values["serving_hosts"], self._listed_s = len(serving), now_s
+        awaited = [
+            (host, each)
+            for host, each in engines
+            if _serves(each) or (host.node in self._awaited and (each.restarting or each.reloading))
+        ]
+        self._awaited = {host.node for host, _ in awaited}
+        if not engines and is_complete:
+            self._pending.clear()
+        if awaited:
+            oldest = min(_served(status, host, each) for host, each in awaited)
+            while self._pending and self._pending[0][0] <= oldest:
+                (_, version), began_s = self._pending.popleft()
+                self._values |= {"served_version": version, "served_seconds": now_s - began_s}
+
+
+def _rollout_engines(host: FleetHost) -> list[FleetGateway]:
+    return host.gateways
+
+
+def _serves(engine: FleetGateway) -> bool:
+    return engine.ready and engine.reachable is not False
+
+
+def _served(status: FleetStatus, host: FleetHost, engine: FleetGateway) -> tuple[int, int]:
+    """Return an engine's epoch and version. The list has no epoch for it, but its lag gives an earlier one away."""
+    if engine.serving is None or (engine.lag and engine.serving >= (status.latest or 0)):
+        return -1, -1
+    return (host.epoch if engine.lag else status.epoch) or 0, engine.serving

@@ -1,0 +1,140 @@
+"""Compute the `patchswarm/` metrics of a trainer. docs/reference/metrics.md defines each one."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any, Final
+
+from ..client.fleet import FleetStatus
+from ..client.schemas import PublishResult
+from .fleet_monitor import FleetMonitor
+from .retry import first_number
+
+PREFIX: Final = "patchswarm/"
+_TIMES: Final = ("publish_seconds", "wait_seconds")
+"""A moment that belongs to both counts for the first."""
+_PATCH: Final = ("patch_bytes", "changed_fraction")
+
+
+class TrainerMetrics:
+    """Gathers what publishing costs a trainer, and how well the fleet keeps up. Threads may share it.
+
+    `Publisher.metrics` records that publisher's calls. A process that only samples or logs makes its own with
+    `TrainerMetrics()`. No method is a collective call or fails in an outage. A pickled copy starts empty.
+    """
+
+    def __init__(self, fleet: Callable[[], FleetStatus] | None = None) -> None:
+        self._fleet = fleet
+        self._monitor: FleetMonitor | None = None
+        self._lock = threading.RLock()
+        self._values: dict[str, float] = {}
+        self._seconds: dict[str, float] = {}
+        self._depths = dict.fromkeys(_TIMES, 0)
+        self._counted_s = self._began_s = time.monotonic()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._fleet,)
+
+    def watch(self) -> None:
+        """Time how long later versions take to be served, as the first `collect` also does. Call it on one rank."""
+        with self._lock:
+            if self._monitor is None and self._fleet is not None:
+                self._monitor = FleetMonitor(self._fleet)
+
+    def publishing(self) -> AbstractContextManager[None]:
+        """Count a block as time spent publishing, such as a conversion. Blocks that overlap count once."""
+        return self._blocked("publish_seconds")
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Count a block as time spent waiting for the fleet. Blocks that overlap count once."""
+        return self._blocked("wait_seconds")
+
+    def add_samples(self, versions: Iterable[int | str | None], current: int | None) -> None:
+        """Record the lag of samples that the trainer learns from while it has the weights of version `current`.
+
+        `versions` has the oldest version of each sample, its `weight_version_start`. Unknown ones are skipped.
+        """
+        if current is None:
+            return
+        lags = []
+        for version in versions:
+            with contextlib.suppress(ValueError):  # such as an engine's "default"
+                if version is not None:
+                    lags.append(max(current - int(version), 0))
+        if lags:
+            self._add_lags(len(lags), sum(lags) / len(lags), max(lags))
+
+    def merge(self, collected: Mapping[str, float] | None) -> None:
+        """Add what `collect` returned in another process. Times add up, so pass the result of one rank only."""
+        values = {key.removeprefix(PREFIX): each for key, each in (collected or {}).items() if key.startswith(PREFIX)}
+        with self._lock:
+            for name in values.keys() & _TIMES:
+                self._seconds[name] = self._seconds.get(name, 0.0) + values.pop(name)
+            if "samples" in values:
+                self._add_lags(values.pop("samples"), values.pop("sample_lag_mean"), values.pop("sample_lag_max"))
+            self._update(values)
+
+    def collect(self) -> dict[str, float]:
+        """Return the metrics since the last call, without those that are unknown. It waits for 0.25 s at most."""
+        self.watch()
+        fleet = self._monitor.collect() if self._monitor else {}
+        with self._lock:
+            self._count_time()
+            values = self._values | fleet | self._seconds
+            if self._seconds:
+                values["blocked_seconds"] = sum(self._seconds.values())
+            self._values, self._seconds = {}, dict.fromkeys(self._seconds, 0.0)
+        return {PREFIX + name: float(value) for name, value in values.items()}
+
+    def recorder(self, *, base: bool = False) -> Callable[[PublishResult], None]:
+        """Inside `publishing`, return the function that records this publish's result, on any thread."""
+        began_s = self._began_s
+
+        def record(result: PublishResult) -> None:
+            values: dict[str, float] = {"version": result.version, "first_version": first_number(result)}
+            if result.seconds and not base:  # a result that was recovered after an outage has no statistics
+                values |= {name: getattr(result, name) for name in _PATCH}
+            self._update(values)
+            if self._monitor:
+                self._monitor.expect((result.epoch, result.version), began_s)
+
+        return record
+
+    def _update(self, values: Mapping[str, float]) -> None:
+        with self._lock:
+            if "version" in values:
+                self._values = {name: each for name, each in self._values.items() if name not in _PATCH}
+            self._values.update(values)
+
+    def _add_lags(self, count: float, mean: float, largest: float) -> None:
+        with self._lock:
+            values, before = self._values, self._values.get("samples", 0)
+            values["samples"] = before + count
+            values["sample_lag_mean"] = (values.get("sample_lag_mean", 0) * before + mean * count) / (before + count)
+            values["sample_lag_max"] = max(values.get("sample_lag_max", 0), largest)
+
+    @contextlib.contextmanager
+    def _blocked(self, name: str) -> Iterator[None]:
+        with self._lock:
+            self._count_time()
+            if name == "publish_seconds" and not self._depths[name]:
+                self._began_s = self._counted_s
+            self._depths[name] += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._count_time()
+                self._depths[name] -= 1
+            if name == "wait_seconds" and self._monitor:
+                self._monitor.hurry()
+
+    def _count_time(self) -> None:
+        now_s = time.monotonic()
+        if name := next((name for name, depth in self._depths.items() if depth), None):
+            self._seconds[name] = self._seconds.get(name, 0.0) + now_s - self._counted_s
+        self._counted_s = now_s
