@@ -31,14 +31,17 @@ __all__ = [
     "CodecError",
     "ConnectionLostError",
     "DaemonUnavailableError",
+    "Declaration",
     "Delta",
     "Doubt",
     "Durability",
+    "EngineSettings",
     "FleetGateway",
     "FleetHost",
     "FleetStatus",
     "ForbiddenError",
     "HeadInfo",
+    "HostHold",
     "InvalidRequestError",
     "LastError",
     "LayoutChangedError",
@@ -98,15 +101,19 @@ __all__ = [
     "VersionNotRisingError",
     "apply_delta",
     "check_sums",
+    "hold",
+    "release",
     "share",
 ]
 
 _MODULE_OF = {
+    **dict.fromkeys(("Declaration", "EngineSettings"), "daemon.client.engine_settings"),
     "AsyncClient": "daemon.client.aio_client",
     "AsyncLease": "daemon.client.aio_client",
     "Changed": "daemon.client.delta",
     "Client": "daemon.client.client",
     "Delta": "daemon.client.delta",
+    "HostHold": "daemon.client.holds",
     "Lease": "daemon.client.lease",
     "MegatronModel": "daemon.trainer.export.megatron",
     "Publisher": "daemon.trainer.publisher",
@@ -117,6 +124,8 @@ _MODULE_OF = {
     "TrainerMetrics": "daemon.trainer.metrics",
     "apply_delta": "daemon.client.applying",
     "check_sums": "daemon.client.sums",
+    "hold": "daemon.integrations.holds",
+    "release": "daemon.integrations.holds",
     "share": "daemon.trainer.publisher",
 }
 
@@ -135,6 +144,7 @@ if TYPE_CHECKING:
     from .daemon.client.applying import apply_delta
     from .daemon.client.client import Client
     from .daemon.client.delta import Changed, Delta
+    from .daemon.client.engine_settings import Declaration, EngineSettings
     from .daemon.client.errors import (
         AmbiguousTensorError,
         BadSourceError,
@@ -166,6 +176,7 @@ if TYPE_CHECKING:
         VersionNotRisingError,
     )
     from .daemon.client.fleet import BarrierResult, FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
+    from .daemon.client.holds import HostHold
     from .daemon.client.lease import Lease
     from .daemon.client.schemas import (
         ClusterStream,
@@ -197,6 +208,7 @@ if TYPE_CHECKING:
     from .daemon.client.sums import check_sums
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
+    from .daemon.integrations.holds import hold, release
     from .daemon.integrations.trl_rollout import RolloutError
     from .daemon.trainer.errors import (
         BadTensorError,

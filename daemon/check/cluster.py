@@ -15,6 +15,7 @@ import aiohttp
 
 from ...storage.checkpoint.reader import Source
 from ..client.aio_client import AsyncClient
+from ..client.engine_settings import Declarable
 from ..client.errors import LocalError
 from ..client.schemas import PublishProgress
 from ..config.home import Home
@@ -45,7 +46,7 @@ class Cluster:
         self._sockets, self._token = folder, ""
 
     @contextlib.asynccontextmanager
-    async def head(self) -> AsyncIterator[None]:
+    async def head(self, engine_settings: Declarable | None = None) -> AsyncIterator[None]:
         """Run the head, with the model as version 1. Raises DaemonError."""
         with engine.reserve_port(0) as port, temporary_folder(_SHORT_PATH) as sockets:
             self._sockets, home = sockets, Home(self._folder / "head")
@@ -58,7 +59,13 @@ class Cluster:
                         break
                 else:
                     raise DaemonError(f"the head did not start: {last_error(self.log)}")
-                base = await client.publish(self._source.directory, stream=_STREAM, base=True, progress=self._progress)
+                base = await client.publish(
+                    self._source.directory,
+                    stream=_STREAM,
+                    base=True,
+                    progress=self._progress,
+                    engine_settings=engine_settings,
+                )
                 self.version = base.version
                 yield
 

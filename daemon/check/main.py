@@ -16,6 +16,7 @@ from typing import Final
 
 from ... import __version__
 from ...storage.errors import StorageError
+from ..client.engine_settings import Declarable
 from ..config.sizing import is_on_disk
 from ..config.units import format_size
 from ..errors import BadInputError, DaemonError, Exit, UnreachableError
@@ -42,6 +43,7 @@ class Settings:
     arguments: tuple[str, ...]
     work_dir: Path
     timeout_s: float
+    engine_settings: Declarable | None = None
 
 
 class _Progress:
@@ -110,7 +112,7 @@ async def _check(settings: Settings, folder: Path, progress: _Progress) -> tuple
 
         async def work() -> None:
             progress.begin("Publishing the model to a temporary head")
-            async with cluster.head():
+            async with cluster.head(settings.engine_settings):
                 arguments, timeout_s = settings.arguments, settings.timeout_s
                 await Procedure(cluster, arguments, command.api_keys, timeout_s, report, progress.begin).run()
 

@@ -23,6 +23,7 @@ from .calls import ApiCall
 from .client import Client
 from .connection import DaemonAddress, decode, error_of
 from .daemon_address import find_daemon
+from .engine_settings import Declarable
 from .errors import (
     BarrierTimeoutError,
     ConnectionLostError,
@@ -362,15 +363,26 @@ class AsyncClient:
         streamed: bool = True,
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
+        engine_settings: Declarable | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory; being cancelled abandons it. Raises what `Client.publish` raises."""
         publishing = calls.PublishCall(
-            directory, stream, version, label, progress, base=base, streamed=streamed, allow_incomplete=allow_incomplete
+            directory,
+            stream,
+            version,
+            label,
+            progress,
+            base=base,
+            streamed=streamed,
+            allow_incomplete=allow_incomplete,
+            engine_settings=engine_settings,
         )
-        async with self._connection.exchange(publishing.ask) as response:
-            async for line in response.content:
-                if publishing.read(line):
-                    break
+        while publishing.is_due:
+            with publishing.attempt():
+                async with self._connection.exchange(publishing.ask) as response:
+                    async for line in response.content:
+                        if publishing.read(line):
+                            break
         return publishing.result
 
     async def rollback(self, stream: str, to: int, *, label: str = "") -> PublishResult:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -14,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from .connection import DaemonAddress, decode, stream_path
+from .engine_settings import Declarable, confirmed, declaration_of
 from .errors import (
     ConnectionLostError,
     InvalidRequestError,
@@ -311,7 +313,9 @@ class PublishCall:
         base: bool,
         streamed: bool,
         allow_incomplete: bool = False,
+        engine_settings: Declarable | None = None,
     ) -> None:
+        self._declared = None if engine_settings is None else declaration_of(engine_settings).encode()
         folder = os.path.abspath(directory)  # noqa: PTH100 -- touches no disk, keeps symlinks as given
         request = PublishRequest(
             directory=folder,
@@ -321,9 +325,23 @@ class PublishCall:
             streamed=streamed,
             allow_incomplete=allow_incomplete,
         )
-        self.ask = ApiCall("POST", stream_path(stream, "versions"), PublishLine, body=request, wait_s=None)
+        self._plain = ApiCall("POST", stream_path(stream, "versions"), PublishLine, body=request, wait_s=None)
+        self.ask = replace(self._plain, body=msgspec.structs.replace(request, engine_settings=self._declared))
+        self.is_due = True
+        """Whether `ask` is still to be sent."""
         self._progress = progress
         self._result: PublishResult | None = None
+
+    @contextlib.contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Wrap one exchange. A daemon up to 0.4.0 refuses the engine settings, and is then asked without them."""
+        self.is_due = False
+        try:
+            yield
+        except InvalidRequestError as error:
+            if self.ask is self._plain or "unknown field `engine_settings`" not in error.detail:
+                raise
+            self.ask, self.is_due = self._plain, True
 
     def read(self, text: bytes) -> bool:
         """Take a line; whether it is the last. Raises LocalError for one that says what went wrong."""
@@ -343,4 +361,4 @@ class PublishCall:
                 "the daemon disconnected during the publish",
                 remedy="check with 'patchswarm versions' whether the version exists",
             )
-        return self._result
+        return confirmed(self._result, self._declared)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, read_json
+from .engine_settings import Declarable
 from .errors import BarrierTimeoutError, NotReadyError, UnknownVersionError, VersionNotReadyError
 from .fleet import (
     BarrierCall,
@@ -293,6 +294,7 @@ class Client:
         streamed: bool = True,
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
+        engine_settings: Declarable | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory, and return the new version with its patch size and warnings.
 
@@ -307,6 +309,7 @@ class Client:
             streamed: Send chunks while encoding. False encodes everything first, which is slower.
             allow_incomplete: Publish even if shards or weights are missing.
             progress: Called as encoding advances.
+            engine_settings: The settings that the hosts' engines must have. None keeps those of the latest version.
 
         Raises:
             NotPublisherError: This node is not the stream's head.
@@ -315,12 +318,21 @@ class Client:
             PublishBusyError: Another publish to the stream is in progress.
         """
         publishing = calls.PublishCall(
-            directory, stream, version, label, progress, base=base, streamed=streamed, allow_incomplete=allow_incomplete
+            directory,
+            stream,
+            version,
+            label,
+            progress,
+            base=base,
+            streamed=streamed,
+            allow_incomplete=allow_incomplete,
+            engine_settings=engine_settings,
         )
-        with self._exchange(publishing.ask) as response:
-            for line in response:
-                if publishing.read(line):
-                    break
+        while publishing.is_due:
+            with publishing.attempt(), self._exchange(publishing.ask) as response:
+                for line in response:
+                    if publishing.read(line):
+                        break
         return publishing.result
 
     def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:

@@ -18,11 +18,16 @@ from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 import msgspec
 
 from ..errors import BadInputError
+from .schemas import PublishResult
 
 Value = bool | int | float | str
 _Tokens = Annotated[int, msgspec.Meta(ge=1, le=2**31 - 1)]
 _Scale = Annotated[float, msgspec.Meta(gt=0, le=1e15)]
 _Dtype = Literal["bfloat16", "float16", "float32"]
+_NOT_CARRIED: Final = (
+    "the engine settings were not declared, because this node's daemon or the head runs 0.4.0 or older: "
+    "upgrade it, or give each host's engine the flags yourself"
+)
 
 
 class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -65,7 +70,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
             raise BadInputError(f"the engine settings {settings!r} are not a mapping of names to values")
         if unknown := [name for name in settings if name not in SETTINGS]:
             raise BadInputError(problem_with(unknown[0], None))
-        return cls(**{name: _canonical(settings[name]) for name in settings})
+        return cls(**{name: canonical(settings[name]) for name in settings})
 
     def given(self) -> dict[str, Value]:
         """Return the settings that are not None."""
@@ -124,7 +129,7 @@ class Spelling:
         if self.is_variable:
             is_on = str(found).lower() in {"1", "true", "yes", "y"}
             found = str(int(is_on)) if self.words else is_on
-        found = _canonical(found)
+        found = canonical(found)
         other = False if True in self.words else found
         value: Value = next((value for value, word in self.words.items() if word == found), other)
         return value
@@ -218,7 +223,8 @@ _SYNONYMS: Final = {
 }
 
 
-def _canonical(value: Any) -> Any:
+def canonical(value: Any) -> Any:
+    """Return a value with our word in place of a synonym or a torch dtype."""
     if value is None or isinstance(value, int | float):
         return value
     word = str(value).removeprefix("torch.")
@@ -309,3 +315,34 @@ class Declaration:
         known = {name: value for name, value in found.settings.items() if not problem_with(name, value)}
         unknown = (re.sub(r"[^a-z0-9_]", "?", name[:40]) for name in found.settings if name not in known)
         return Declaration(EngineSettings(**known), found.binding, tuple(unknown))
+
+
+Declarable = Declaration | EngineSettings | Mapping[str, Any]
+
+
+def declaration_of(given: Declarable) -> Declaration:
+    """Return a declaration as it is, and settings as a binding one. Raises BadInputError."""
+    return given if isinstance(given, Declaration) else Declaration(EngineSettings.of(given), binding=True)
+
+
+def parse(text: str) -> dict[str, Any]:
+    """Read "name=value,name=value", or "none" for no settings. Raises BadInputError."""
+    found: dict[str, Any] = {}
+    for item in () if text == "none" else text.split(","):
+        name, equals, word = (part.strip() for part in item.partition("="))
+        if not equals:
+            raise BadInputError(f"the engine setting {item!r} is not NAME=VALUE, such as dtype=bfloat16")
+        try:
+            value = None if word.lower() == "none" else json.loads(word.lower())
+        except ValueError:
+            value = word
+        found[name.replace("-", "_")] = value
+    EngineSettings.of(found)
+    return found
+
+
+def confirmed(result: PublishResult, declared: str | None) -> PublishResult:
+    """Return the result, with a warning unless the version carries the encoded declaration."""
+    if declared in {None, result.engine_settings} or _NOT_CARRIED in result.warnings:
+        return result
+    return msgspec.structs.replace(result, warnings=[*result.warnings, _NOT_CARRIED])

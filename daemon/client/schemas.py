@@ -152,6 +152,8 @@ class HeadInfo(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     version: int
     manifest: str
+    engine_settings: str = ""
+    """What the newest version whose manifest has arrived declares."""
 
 
 class StreamState(StrEnum):

@@ -41,6 +41,12 @@ class View:
         """Return the manifest with this digest, if it is known."""
         return self._swarm.gossip.manifests.get(name)
 
+    def engine_settings(self, stream: str, manifest: bytes = b"") -> str:
+        """Return what a version declares, or what the latest one does if that manifest is not known."""
+        gossip = self._swarm.gossip
+        found = gossip.manifests.get(manifest) or gossip.head(stream)
+        return found.engine_settings if found else ""
+
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
         known, patches = self._swarm.gossip.patches_to(stream, manifest), self._swarm.downloader.inventory.patches

@@ -50,6 +50,8 @@ class Reservation:
     key: Ed25519PrivateKey
     open_stream: Callable[[], int]
     """Creates the stream if it is new, and returns its epoch."""
+    engine_settings: str = ""
+    """The declaration to sign with the version."""
 
 
 class Publisher:
@@ -89,6 +91,7 @@ class Publisher:
         register_only: bool = False,
         streamed: bool = True,
         check: Callable[[Source], None] | None = None,
+        engine_settings: str | None = None,
     ) -> Published:
         """Publish a directory or an open source, calling `progress(done_bytes, total_bytes)` along the way.
 
@@ -98,7 +101,7 @@ class Publisher:
         Raises RefusedError, ConflictError, MessageError for an invalid stream name, and StorageError for an invalid
         checkpoint or a full disk.
         """
-        async with self.reserve(stream, version) as reserved:
+        async with self.reserve(stream, version, engine_settings) as reserved:
             key, number = reserved.key, reserved.version
             source = directory if isinstance(directory, Source) else await asyncio.to_thread(scan, directory)
             with source:
@@ -133,6 +136,7 @@ class Publisher:
                             may_repair=may_repair,
                             max_patch_bytes=await snapshots.baseline.patch_limit() if snapshots and parent else None,
                             replaces=replica.current() if as_snapshot and not replica.slots.folder.is_in_ram else None,
+                            engine_settings=reserved.engine_settings,
                         )
                         making = VersionEncoder(
                             self._context, draft, replica, key, progress, partial(self._make_way, stream)
@@ -178,8 +182,13 @@ class Publisher:
                 return replace(made, warnings=(*made.warnings, _AS_SNAPSHOT)) if as_snapshot else made
 
     @asynccontextmanager
-    async def reserve(self, stream: str, version: int | None = None) -> AsyncIterator[Reservation]:
-        """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
+    async def reserve(
+        self, stream: str, version: int | None = None, engine_settings: str | None = None
+    ) -> AsyncIterator[Reservation]:
+        """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError.
+
+        Without `engine_settings` it keeps the latest version's, so that a rollback or a manual publish changes no host.
+        """
         check_stream_name(stream)
         await self._context.driver.fence.confirm()
         is_restored = await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
@@ -194,10 +203,16 @@ class Publisher:
             raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
         if stream in self._busy:
             raise ConflictError(f"a publish to stream {stream} is in progress: wait for it to finish")
+        if engine_settings is None:
+            engine_settings = self._context.driver.view.engine_settings(stream)
         self._busy.add(stream)
         try:
             yield Reservation(
-                stream, self._next_version(stream, version), key, partial(self._begin_stream, stream, key)
+                stream,
+                self._next_version(stream, version),
+                key,
+                partial(self._begin_stream, stream, key),
+                engine_settings,
             )
         finally:
             self._busy.discard(stream)

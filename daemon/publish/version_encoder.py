@@ -107,6 +107,7 @@ class Draft:
     """A larger patch ends the publish with NoSpaceError."""
     replaces: Slot | None = None
     """The slot that a snapshot replaces once it is signed, because the disk has no room for two and the snapshot."""
+    engine_settings: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +128,7 @@ class Published:
     """Why the patch is unusually large, if it is."""
     sums: bytes = b""
     """Its element sums, from which those of the next version are derived."""
+    engine_settings: str = ""
 
 
 class VersionEncoder:
@@ -444,9 +446,8 @@ class VersionEncoder:
         own = OpeningPart(context.driver.node, draft.key, 0, self._layout)
         part = self._announcer.part(own, [(made.name, made.size) for made in found.chunks], digests)
         roots = (ManifestPart(self._layout.root, digests.root),)
-        manifest = Manifest(
-            draft.stream, draft.epoch, draft.version, self._head, draft.attempt, draft.label, self._size, roots
-        )
+        version = draft.stream, draft.epoch, draft.version
+        manifest = Manifest(*version, self._head, draft.attempt, draft.label, self._size, roots, draft.engine_settings)
         target = self._announcer.digest(manifest)
         if register_only:
             kind, source = Route.BASE, target
@@ -471,4 +472,5 @@ class VersionEncoder:
             bytes(found.checks),
             tuple(self._warnings),
             found.sums,
+            self._draft.engine_settings,
         )

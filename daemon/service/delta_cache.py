@@ -181,6 +181,7 @@ class DeltaCache:
             version=finish.version,
             manifest=finish.manifest.hex(),
             label=finish.label,
+            engine_settings=replica.metadata.engine_settings(finish.manifest),
             size_bytes=size_bytes,
             full_bytes=made.layout.size,
             changed_files=await replica.metadata.changed_side_files(made.layout, made.start_manifest, finish.manifest),

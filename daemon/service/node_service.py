@@ -159,13 +159,15 @@ class NodeService:
         current = replica.newest() or replica.slots.overwritten() or replica.newest()  # a commit may fall between
         head = gossip.head_header(stream)
         lag = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
-        failure = replica.failures.last
+        failure, declared = replica.failures.last, self._driver.view.engine_settings(stream)
         return StreamStatus(
             stream=stream,
             state=self._state(replica, current),
             publisher=self._publisher.owns(stream),
             current=version_info(replica, current) if current else None,
-            head=HeadInfo(epoch=head.epoch, version=head.version, manifest=head.digest.hex()) if head else None,
+            head=HeadInfo(epoch=head.epoch, version=head.version, manifest=head.digest.hex(), engine_settings=declared)
+            if head
+            else None,
             lag=lag.versions,
             lag_s=lag.seconds,
             proven=current.proven if current else False,
@@ -296,6 +298,7 @@ class NodeService:
                 register_only=request.base,
                 streamed=request.streamed,
                 check=None if request.allow_incomplete else check,
+                engine_settings=request.engine_settings,
             )
         except RefusedError as error:
             raise NotPublisherError(str(error), remedy="") from None

@@ -39,6 +39,7 @@ def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
         path=str(slot.served_path) if isinstance(slot, Slot) else None,
         committed_at=replica.versions.committed_at(slot),
         on_demand=isinstance(slot, PendingVersion),
+        engine_settings=replica.metadata.engine_settings(slot.manifest),
     )
 
 
@@ -89,6 +90,7 @@ def known_version(name: bytes, manifest: Manifest) -> VersionInfo:
         manifest=name.hex(),
         size_bytes=manifest.size,
         proven=False,
+        engine_settings=manifest.engine_settings,
     )
 
 
@@ -125,6 +127,7 @@ def publish_result(made: Published) -> PublishResult:
         chunks=made.chunks,
         seconds=made.seconds,
         warnings=list(made.warnings),
+        engine_settings=made.engine_settings,
     )
 
 

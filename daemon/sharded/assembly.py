@@ -288,7 +288,9 @@ class Assembly:
         metadata, leaf_sum = list(zip(self._layout_blobs(), tables, strict=True)), hasher.leaf_sum(hashes)
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version
-        manifest = Manifest(*version, self._latest, kinds[0][0], self._label, self._layout.size, roots)
+        manifest = Manifest(
+            *version, self._latest, kinds[0][0], self._label, self._layout.size, roots, self._reserved.engine_settings
+        )
         target = self._announcer.digest(manifest)
         patches = []
         for number, (attempt, source) in enumerate(kinds):

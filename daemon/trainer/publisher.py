@@ -24,6 +24,7 @@ import msgspec
 from ...storage.checkpoint.lost_tensors import counted, lost_data
 from ...storage.limits import naming_limits
 from ..client.client import Client
+from ..client.engine_settings import Declaration, EngineSettings
 from ..client.fleet import BarrierResult, FleetStatus, Until
 from ..client.job import as_trainer
 from ..client.schemas import PublishProgress, PublishResult
@@ -31,6 +32,7 @@ from ..client.text import check_label
 from ..errors import BadInputError
 from . import collective, ranks, staging
 from .calls import calls_of
+from .declarer import Declarer
 from .errors import BadTensorError, LayoutChangedError, StagingError
 from .export.model_export import ModelExporter, unwrap
 from .export.precision import (
@@ -130,10 +132,6 @@ def _timed(method: _Method) -> _Method:
     return cast("_Method", call)
 
 
-def _fleet_now(patience: Patience, stream: str) -> FleetStatus:
-    return patience.client.fleet(stream)
-
-
 class Publisher:
     """Publishes the versions of one stream. Use it from one thread at a time.
 
@@ -149,6 +147,7 @@ class Publisher:
         piece_bytes: How much of a tensor is copied at once. A CUDA device needs this much, and twice that pinned.
         retry_s: How long each call waits while the daemon or the head is down or busy. A retry never publishes twice.
             The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes once a hook uses this object.
+        engine_settings: The settings that the hosts' engines must have; see `declare`.
 
     Attributes:
         last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm".
@@ -164,6 +163,7 @@ class Publisher:
         shard_bytes: int = SHARD_BYTES,
         piece_bytes: int = PIECE_BYTES,
         retry_s: float | None = None,
+        engine_settings: EngineSettings | Mapping[str, Any] | None = None,
     ) -> None:
         self.stream = stream
         self.last: PublishResult | None = None
@@ -171,12 +171,15 @@ class Publisher:
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
         self._patience = Patience(client or Client(), retry_s)
-        self._metrics = TrainerMetrics(partial(_fleet_now, self._patience, stream))
+        self._declarer = Declarer(stream, self._patience)
+        self._metrics = TrainerMetrics(self._declarer.fleet)
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         self._last: Last | None = None
         self._pending: Future[int] | None = None
         self._sharded: ShardedPublisher | None = None
+        if engine_settings is not None:
+            self.declare(engine_settings)
 
     @property
     def client(self) -> Client:
@@ -191,6 +194,20 @@ class Publisher:
     def metrics(self) -> TrainerMetrics:
         """What publishing has cost, and how well the fleet keeps up. Log `metrics.collect()` at each step."""
         return self._metrics
+
+    @property
+    def declaration(self) -> Declaration | None:
+        """What the next version will declare, or None if it keeps the latest version's declaration."""
+        return self._declarer.declaration
+
+    def declare(self, settings: EngineSettings | Mapping[str, Any], *, binding: bool = True) -> None:
+        """Sign these engine settings with every later version. Empty ones withdraw the stream's. Raises BadInputError.
+
+        If they are `binding`, `serve` starts its engine with them, and a host that contradicts them gets no rollouts.
+        Otherwise such a host is only reported. Under torch.distributed every rank makes this call.
+        """
+        wait([self._pending] if self._pending else [])
+        self._declarer.declaration = self._declarer.users = Declaration(EngineSettings.of(settings), binding)
 
     @naming_limits()
     @_timed
@@ -403,11 +420,13 @@ class Publisher:
         """
         wanted = self.flush() if version is None else version
         with self._metrics.waiting():
-            return self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
+            result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
+            self._declarer.look()
+        return result
 
     def fleet(self) -> FleetStatus:
         """List the version that each host has committed and serves."""
-        return self._patience.call(partial(self.client.fleet, self.stream))
+        return self._patience.call(self._declarer.fleet)
 
     def use_base_of(self, model: Any) -> None:
         """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
@@ -500,7 +519,14 @@ class Publisher:
             with channel:
                 return DirectCheckpoint(
                     self._with_side_files(export, request), self._reader, self._shard_bytes
-                ).publish(channel, label=request.label, version=version, base=request.base, progress=request.progress)
+                ).publish(
+                    channel,
+                    label=request.label,
+                    version=version,
+                    base=request.base,
+                    progress=request.progress,
+                    engine_settings=self._declarer.encoded,
+                )
 
         result = Attempts(self._patience, self.stream, self.last).publish(request.label, publish, base=request.base)
         self._last = Last(result.manifest, known_of(export.specs))
@@ -571,6 +597,7 @@ class Publisher:
             stage_alone=stage_alone if background else None,
             gather=gather,
             last=self.last,
+            engine_settings=self._declarer.encoded,
         )
         return self._sharded.begin(job)
 
@@ -639,10 +666,12 @@ class Publisher:
             base=request.base,
             allow_incomplete=request.allow_incomplete,
             progress=request.progress,
+            engine_settings=self.declaration,
         )
 
     def _record(self, result: PublishResult, measure: Callable[[PublishResult], None] | None = None) -> int:
         (measure or self._metrics.recorder())(result)
+        result = self._declarer.published(result)
         for warning in result.warnings:
             if self.last is None or warning not in self.last.warnings:
                 _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)
@@ -659,7 +688,8 @@ class Publisher:
         served = self._served(request)
         saved = SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
         reference = None if quantize_like is None else self._exporter.reference(quantize_like)
-        return replace(saved, widens=may_widen(served, request.latest), reference=reference)
+        warnings = self._exporter.saved_adapter_warnings(path)
+        return replace(saved, widens=may_widen(served, request.latest), reference=reference, base_warnings=warnings)
 
     @contextlib.contextmanager
     def _stage(
@@ -769,6 +799,11 @@ class Publisher:
 def patience_of(publisher: Publisher) -> Patience:
     """Return how a publisher waits, for a hook's own calls."""
     return publisher._patience  # noqa: SLF001
+
+
+def declarer_of(publisher: Publisher) -> Declarer:
+    """Return what keeps a publisher's declaration, for a hook."""
+    return publisher._declarer  # noqa: SLF001
 
 
 def _check_rank(rank: int, world: int) -> None:

@@ -222,5 +222,6 @@ def _recovered(info: VersionInfo) -> PublishResult:
         ratio=0.0,
         chunks=0,
         seconds={},
+        engine_settings=info.engine_settings,
         warnings=[f"the connection broke after version {info.version} was committed: its patch statistics are unknown"],
     )

@@ -6,12 +6,13 @@ import contextlib
 import copy
 import os
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from ...errors import BadInputError
 from .. import console
+from ..weights import publish_options
 from .serve import serve
 
 _WORK_DIR: Final = "/var/tmp"  # noqa: S108 -- it gets a private folder, and /tmp is often in RAM
@@ -30,6 +31,7 @@ _WORK_DIR: Final = "/var/tmp"  # noqa: S108 -- it gets a private folder, and /tm
     type=click.Path(path_type=Path),
     help=f"Where the temporary files go, usually 2.5 times the model's size.  [default: $TMPDIR or {_WORK_DIR}]",
 )
+@publish_options.engine_settings
 @click.option("--json", "as_json", is_flag=True, help="Print a report without secrets, for a bug report.")
 def check(
     *,
@@ -39,6 +41,7 @@ def check(
     engine_env: Path | None,
     start_timeout_s: float,
     work_dir: Path | None,
+    engine_settings: dict[str, Any] | None,
     as_json: bool,
 ) -> None:
     """Test weight updates on your own engine, model and GPUs.
@@ -71,6 +74,7 @@ def check(
         arguments=("--engine", engine, *(("--engine-env", str(engine_env)) if engine_env else ()), "--", *arguments),
         work_dir=(work_dir or Path(os.environ.get("TMPDIR") or _WORK_DIR)).expanduser().absolute(),
         timeout_s=start_timeout_s,
+        engine_settings=engine_settings,
     )
     report, code = main.run(settings, _say)
     if as_json:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -17,7 +18,7 @@ from . import publish_options
     cls=sections.Command,
     example="patchswarm publish out/checkpoint-100 --stream qwen --weights-only",
     sections={
-        "Common options": "--stream --label --version --quiet",
+        "Common options": "--stream --label --version --engine-settings --quiet",
         "Which files": "--weights-only --exclude --allow-incomplete",
         "Conversion": "--dtype --keep --quantize-like",
         "Special cases": "--base --slime-delta --no-stream --staging",
@@ -38,6 +39,7 @@ from . import publish_options
 @publish_options.keep
 @publish_options.quantize_like
 @publish_options.allow_incomplete
+@publish_options.engine_settings
 @options.staging
 @click.option("--quiet", "-q", is_flag=True, help="Print only the version number.")
 @options.json
@@ -58,6 +60,7 @@ def publish(
     keep: tuple[str, ...],
     quantize_like: str | None,
     allow_incomplete: bool,
+    engine_settings: dict[str, Any] | None,
     staging: Path | None,
     quiet: bool,
     as_json: bool,
@@ -99,6 +102,7 @@ def publish(
                 streamed=not no_stream,
                 allow_incomplete=allow_incomplete,
                 progress=relay,
+                engine_settings=engine_settings,
             )
 
         excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude

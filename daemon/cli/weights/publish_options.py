@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -28,6 +28,25 @@ quantize_like = click.option(
     "--quantize-like",
     metavar="DIR",
     help="The quantized checkpoint that the engines serve. The version is quantized to its format, on the CPU.",
+)
+
+
+def _parse_settings(
+    _context: click.Context, _parameter: click.Parameter, given: tuple[str, ...]
+) -> dict[str, Any] | None:
+    if not given:
+        return None
+    from ...client.engine_settings import parse
+
+    return parse(",".join(given))
+
+
+engine_settings = click.option(
+    "--engine-settings",
+    multiple=True,
+    metavar="LIST",
+    callback=_parse_settings,
+    help="Settings that every engine must have, such as dtype=bfloat16,fp32_head=true, or 'none'; repeatable.",
 )
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     cls=sections.Command,
     example="patchswarm watch out --stream qwen --match 'checkpoint-*'",
     sections={
-        "Common options": "--stream --match --label --newest",
+        "Common options": "--stream --match --label --newest --engine-settings",
         "When a folder is finished": "--finished --marker --settle --poll --acknowledge",
         "Which files": "--weights-only --exclude --side-files --allow-incomplete",
         "Conversion": "--dtype --keep --quantize-like",
@@ -82,6 +82,7 @@ if TYPE_CHECKING:
 @publish_options.keep
 @publish_options.quantize_like
 @publish_options.allow_incomplete
+@publish_options.engine_settings
 @click.option(
     "--acknowledge", is_flag=True, help="Write prime-rl's .receiver_ready, for runs without its orchestrator."
 )

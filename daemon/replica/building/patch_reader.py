@@ -131,6 +131,10 @@ class MetadataReader:
         """Return a version's digest table, or None if it is not stored."""
         return await self._read(manifest, read_digests)
 
+    def engine_settings(self, manifest: bytes) -> str:
+        """Return what a version declares. For one that has left the gossip window, the latest version stands in."""
+        return self._view.engine_settings(self._stream, manifest)
+
     async def layout_of(self, manifest: bytes) -> Layout | None:
         """Return a version's layout, or None if it is not stored."""
         return await self._read(manifest, read_layout)

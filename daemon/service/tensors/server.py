@@ -148,14 +148,22 @@ class TensorServer:
             connection.send(messages.Progress(PublishProgress(stage="encode", done_bytes=done, total_bytes=total)))
 
         async def publish() -> PublishResult:
-            version, label = request.version, request.label
+            version, label, declared = request.version, request.label, request.engine_settings
             if self._sessions.remote_head(stream):
-                whole = PublishRequest(directory="", version=version, label=label, base=request.base, job=job)
+                whole = PublishRequest(
+                    directory="", version=version, label=label, base=request.base, job=job, engine_settings=declared
+                )
                 return await self._sessions.publish_whole(
                     stream, source, whole, lambda each: connection.send(messages.Progress(each))
                 )
             made = await self._publisher.publish(
-                stream, source, progress, version=version, label=label, register_only=request.base
+                stream,
+                source,
+                progress,
+                version=version,
+                label=label,
+                register_only=request.base,
+                engine_settings=declared,
             )
             self._sessions.published(stream, made.slot.order, made.seconds["total"])
             return publish_result(made)

@@ -104,7 +104,9 @@ class ShardedSessions:
         await asyncio.to_thread(self.publisher.check_source, source)
         rank = LoneRank(source, request.job, partial(hand_over, asyncio.get_running_loop(), progress))
         with ThreadPoolExecutor(1, "rank") as thread:  # its own, because it waits for work in the loop's threads
-            work = thread.submit(rank.publish, self.config.local.socket, stream, request.label, request.version)
+            work = thread.submit(
+                rank.publish, self.config.local.socket, stream, request.label, request.version, request.engine_settings
+            )
             result = asyncio.wrap_future(work)
             try:
                 return await asyncio.shield(result)
@@ -140,7 +142,10 @@ class ShardedSessions:
     async def assembling(self, stream: str, begin: messages.Begin) -> AsyncIterator[tuple[Assembly, messages.Granted]]:
         """On the head, authorise a publish for as long as the context lasts."""
         swarm = self.context.driver.swarm
-        async with self.publisher.reserve(stream, begin.version) as reserved, contextlib.AsyncExitStack() as stack:
+        async with (
+            self.publisher.reserve(stream, begin.version, begin.engine_settings) as reserved,
+            contextlib.AsyncExitStack() as stack,
+        ):
             layout = await self.trainer.layout(stream, begin.layout)
             await until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
             assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
@@ -292,4 +297,5 @@ def _result(made: Assembled, seconds: dict[str, float]) -> PublishResult:
         ratio=manifest.size / patch_bytes if patch_bytes else 0.0,
         chunks=sum(part.count for part in made.patch.parts),
         seconds=seconds,
+        engine_settings=manifest.engine_settings,
     )

@@ -55,7 +55,9 @@ class LoneRank:
         if self._channel is not None:
             self._channel.abort()
 
-    def publish(self, api_socket: Path, stream: str, label: str, version: int | None) -> PublishResult:
+    def publish(
+        self, api_socket: Path, stream: str, label: str, version: int | None, engine_settings: str | None = None
+    ) -> PublishResult:
         """Return when the head has signed the version. Raises LocalError, or StorageError for the source."""
         layout, plan = self._source.layout, SendPlan.of_whole(self._source.layout)
         with Channel(api_socket, stream, None, job=self._job) as channel:
@@ -77,7 +79,9 @@ class LoneRank:
                 return msgspec.structs.replace(result, warnings=warnings)
 
             nodes, weights = [channel.welcome.node], Weights(layout.encode(), layout.size, plan.batches, show, send)
-            granted = channel.call(messages.Begin(weights.layout, label, nodes, version), messages.Granted)
+            granted = channel.call(
+                messages.Begin(weights.layout, label, nodes, version, engine_settings), messages.Granted
+            )
             return publish_parts(_Alone(), channel, granted, nodes, weights, commit)
 
     def _fill(self, plan: SendPlan, slots: Iterator[memoryview]) -> None:

@@ -81,6 +81,7 @@ class Job:
     """Whether to gather the model on the leader for an ordinary publish, even if every node has a daemon."""
     last: PublishResult | None = None
     """The trainer's previous publish."""
+    engine_settings: str | None = None
 
 
 @dataclass(frozen=True)
@@ -499,7 +500,9 @@ class _Publish:
         nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
 
         def authorise(_: object) -> messages.Granted:
-            begin = partial(messages.Begin, plan.layout, self._job.label, nodes)
+            begin = partial(
+                messages.Begin, plan.layout, self._job.label, nodes, engine_settings=self._job.engine_settings
+            )
             return self._attempts.numbered(lambda version: channel.call(begin(version), messages.Granted))
 
         granted = group.phase("authorising the nodes", lambda: None, authorise)

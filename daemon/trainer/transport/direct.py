@@ -194,9 +194,10 @@ class DirectCheckpoint:
         version: int | None,
         base: bool,
         progress: Callable[[PublishProgress], None] | None,
+        engine_settings: str | None = None,
     ) -> PublishResult:
         """Answer the daemon's reads until it has committed the version. Raises what `Client.publish` raises."""
-        request = Publish(self.layout.encode(), label, version, base)
+        request = Publish(self.layout.encode(), label, version, base, engine_settings)
         with contextlib.closing(channel.serve(request, self.read_into)) as messages:
             while True:
                 match next(messages):

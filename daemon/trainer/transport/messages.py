@@ -25,7 +25,7 @@ import msgspec
 
 from ....protocol.ids import Counter, Digest, Ordinal
 from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage
-from ....protocol.wire.manifest import Label
+from ....protocol.wire.manifest import Declared, Label
 from ...client.schemas import Problem, PublishProgress, PublishResult
 
 REVISION: Final = b"\x01"
@@ -128,6 +128,7 @@ class Publish(Message, frozen=True):
     label: Label
     version: Counter | None
     base: bool
+    engine_settings: Declared | None = None
 
 
 class Read(Message, frozen=True):
@@ -167,6 +168,7 @@ class Begin(Message, frozen=True):
     label: Label
     nodes: list[Digest]
     version: Counter | None = None
+    engine_settings: Declared | None = None
 
 
 class Granted(Message, frozen=True):

@@ -21,6 +21,7 @@ import msgspec
 from ....storage.errors import StorageError
 from ...client.aio_client import AsyncClient
 from ...client.client import Client
+from ...client.engine_settings import Declarable
 from ...client.errors import (
     BadSourceError,
     ConnectionLostError,
@@ -116,6 +117,7 @@ class Options:
     side_files: Path | None = None
     reference: Reference | None = None
     """The quantized checkpoint whose format each version gets."""
+    engine_settings: Declarable | None = None
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -452,7 +454,13 @@ class Watcher:
         stream, allow = self._options.stream, self._options.allow_incomplete
         try:
             async with self._in_thread(self._prepared(folder, copy=copy)) as prepared:
-                result = await self._client.publish(prepared.path, stream=stream, label=label, allow_incomplete=allow)
+                result = await self._client.publish(
+                    prepared.path,
+                    stream=stream,
+                    label=label,
+                    allow_incomplete=allow,
+                    engine_settings=self._options.engine_settings,
+                )
         except BadSourceError as error:
             if not self._saved(folder).needs_copy(error):
                 raise

@@ -1,0 +1,80 @@
+"""Keep what a publisher declares of its engines, and warn of the hosts that do not follow it."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections import deque
+from typing import Final
+
+from ..client.engine_settings import Declaration, confirmed
+from ..client.errors import LocalError
+from ..client.fleet import FleetStatus
+from ..client.schemas import PublishResult
+from .outage import Patience
+
+_log: Final = logging.getLogger("patchswarm")
+_LOOK_S: Final = 30.0
+_REMEMBERED: Final = 256
+_NAMED_HOSTS: Final = 3
+_VERDICTS: Final = {
+    "refused": "no rollouts go to {}, whose engine settings contradict the trainer's",
+    "differs": "rollouts also go to {}, whose engine settings differ",
+    "unchecked": "rollouts also go to {}, whose engine settings cannot be checked",
+}
+
+
+class Declarer:
+    """One publisher's declaration. Each finding is logged once, however many hosts come to share it."""
+
+    def __init__(self, stream: str, patience: Patience) -> None:
+        self.declaration: Declaration | None = None
+        self.users: Declaration | None = None
+        """What the user has declared. A hook adds its framework's settings to that."""
+        self.opt_in = "binding=True"
+        """What the user adds to make the declaration binding."""
+        self._stream, self._patience = stream, patience
+        self._told: deque[object] = deque(maxlen=_REMEMBERED)
+        self._next_look_s = 0.0
+
+    @property
+    def encoded(self) -> str | None:
+        """What a publish sends. None keeps the declaration of the latest version."""
+        return None if self.declaration is None else self.declaration.encode()
+
+    def published(self, result: PublishResult) -> PublishResult:
+        """Return the result, with a warning if its version declares something else than this publisher."""
+        if self.declaration is None and (kept := Declaration.decode(result.engine_settings)).binding:
+            given = kept.settings.given()
+            self.warn(f"its versions keep the engine settings {given} of an earlier publish; declare({{}}) ends that")
+        return confirmed(result, self.encoded)
+
+    def fleet(self) -> FleetStatus:
+        """List the hosts, and warn of new findings. Raises LocalError."""
+        self._next_look_s = time.monotonic() + _LOOK_S
+        status = self._patience.client.fleet(self._stream)
+        found: dict[tuple[str, str], dict[str, None]] = {}
+        for host in status.hosts:
+            for each in host.gateways:
+                if host.online and each.settings in _VERDICTS and not each.restarting:
+                    found.setdefault((each.settings, each.settings_note), {})[host.name or host.node[:8]] = None
+        for (verdict, note), names in list(found.items())[: _REMEMBERED // 2]:
+            more = f" and {len(names) - _NAMED_HOSTS} more" if len(names) > _NAMED_HOSTS else ""
+            text = f"{_VERDICTS[verdict].format(', '.join(list(names)[:_NAMED_HOSTS]) + more)}: {note}"
+            if verdict == "differs" and self.declaration and not self.declaration.binding:
+                text += f"; with {self.opt_in}, hosts take the trainer's settings or get no rollouts"
+            self.warn(text, (verdict, note))
+        return status
+
+    def look(self) -> None:
+        """Call `fleet` if something is declared, and that has not been done lately."""
+        if self.encoded and time.monotonic() >= self._next_look_s:
+            with contextlib.suppress(LocalError):  # the trainer's next call reports an outage
+                self.fleet()
+
+    def warn(self, text: str, finding: object = None) -> None:
+        """Log a warning, unless its finding has been logged. That is the text itself by default."""
+        if (finding := finding or text) not in self._told:
+            self._told.append(finding)
+            _log.warning("stream %s: %s", self._stream, text)
