@@ -82,13 +82,17 @@ function showTable(id, columns, rows) {
 // Add a host's state. `behind` counts versions at its slowest engine, or in its files if it has no gateway.
 function assess(host) {
   const engine = host.gateways.length > 0;
-  const behind = Math.max(...[host, ...host.gateways].map(each => each.lag ?? Infinity));
+  const behind = Math.max(...[host, ...host.gateways].map(each => each.held_at == null ? each.lag ?? Infinity : 0));
   const has = engine ? host.serving : host.committed;
   const group = has == null ? "no version" : `${engine ? "serving" : "committed"} v${has}`;
   const result = (rank, tone, state, label = group) => ({ ...host, engine, behind, rank, tone, state, group: label });
   if (!host.online) return result(5, "soft", "offline", "offline");
   if (host.problem) return result(0, "bad", host.problem, "with a problem");
   if (host.source === "pending") return result(2, "soft", "no report yet", "no report yet");
+  if (host.held_at != null) {
+    const held = `held at ${host.held_at}`, moving = host.gateways.some(each => each.serving !== each.held_at);
+    return result(2, "soft", moving ? `${held}, loading` : held, held);
+  }
   if (behind === Infinity) return result(1, "wait", "no version yet");
   if (behind) return result(1, behind > 1 ? "bad" : "wait", `${behind} behind, ${host.lag ? "fetching" : "loading"}`);
   if (engine || host.role === "worker") return result(4, "good", "current");
@@ -101,7 +105,7 @@ function survivor(title, number, note) {
 
 function showSummary(fleet, status, hosts) {
   const online = hosts.filter(host => host.online);
-  const engines = online.filter(host => host.role !== "worker");
+  const engines = online.filter(host => host.role !== "worker" && host.held_at == null);
   const lagging = online.filter(host => host.rank <= 1), problems = online.filter(host => host.problem).length;
   const share = (name, all, test, note) => {
     const count = all.filter(test).length;

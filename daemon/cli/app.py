@@ -30,6 +30,7 @@ from .monitoring import fleet, status
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
 from .serving.check import check
 from .serving.gateway import gateway
+from .serving.hold import hold, release
 from .serving.route import route
 from .serving.serve import serve
 from .weights import inspect, publish, pull, rollback, verify
@@ -120,6 +121,7 @@ main.add_section(
     inspect.inspect,
     verify.verify,
 )
+main.add_section("Evaluate beside training", hold, release)
 main.add_section("Use the weights without 'serve'", setup.join, gateway, pull.pull, write_deltas)
 main.add_section("Maintain the cluster", streams.stream, setup.leave, backup.backup, backup.restore)
 main.add_section("Manage keys and rights", keys.revoke, keys.issuer, keys.publisher, control, vouch)

@@ -43,6 +43,8 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     declaration; empty otherwise."""
     settings_note: str = ""
     """The flags in question, or why it is unchecked."""
+    held_at: int | None = None
+    """The version at which it is held. It then gets only the requests that name that version."""
 
 
 class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +76,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """The folder for which a trainer's update call waits there, unless the latest version will answer that call."""
     warning: str = ""
     """The `settings_note` of an engine that serves all the same."""
+    held_at: int | None = None
+    """The oldest of its engines' holds, if all of them are held. Barriers then leave it out."""
 
 
 class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,6 +182,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The trainer's update calls that wait for a version that is not published."""
     settings: dict[str, SettingsReport] = {}
     """By stream, the engine's settings and whether they are the declared ones."""
+    held: dict[str, _Number] = {}
+    """By stream, the version at which the engine is held. It may still be on its way there."""
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -74,8 +74,8 @@ class _Checked(msgspec.Struct):
 class FleetApi:
     """The router's own routes, and the state that keeps a host that missed a call from getting requests.
 
-    `gateways` returns every reachable gateway by its ID. `resync` returns once the router's list reflects `admits`.
-    `redial` waits for lost tunnels, and returns whether an unanswered call should be repeated.
+    `gateways` returns every reachable gateway that is not held, by its ID. `resync` returns once the router's list
+    reflects `admits`. `redial` waits for lost tunnels, and returns whether an unanswered call should be repeated.
     """
 
     def __init__(
@@ -110,9 +110,9 @@ class FleetApi:
             return False
         return self._floor is None or gateway in self._updated or (serving is not None and serving >= self._floor)
 
-    async def end_requests(self, secret: str) -> None:
+    async def end_requests(self, secret: str, held: Iterable[Target] = ()) -> None:
         """Have the gateways end the requests that carry this secret's tag."""
-        await self.fan_out.check_all({SECRET_HEADER: secret})
+        await self.fan_out.check_all({SECRET_HEADER: secret}, held)
 
     def application(self) -> web.Application:
         """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""

@@ -31,10 +31,12 @@ import os
 import re
 import resource
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ..client.holds import HELD_HEADER, ROUTER_HOLD_PATH
 from ..errors import BadInputError
 from ..gateway.access import (
     ATTEMPTS_HEADER,
@@ -95,7 +97,11 @@ ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
 """Holds the socket address of the frontend `attempts`, in hexadecimal."""
 FLOOR_VARIABLE: Final = "proc.ps_floor"
 UNEVEN_VARIABLE: Final = "proc.ps_uneven"
-"""Is 1 while a gateway in the list refuses a stream that another one serves."""
+"""Is 1 while a gateway in the list refuses a stream that another one serves, or while one is held."""
+HELD_ACLS: Final = (9501, 9502)
+"""The IDs of the ACLs that look for a `held_pattern` in the headers and in the body."""
+PASSED: Final = "passed"
+"""The value of BOUND_HEADER after a gateway has answered that the request's version has passed."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -106,6 +112,7 @@ _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
 _CHECK_TIMEOUT_S: Final = 30
+_MAX_PATTERNED: Final = 256
 _BLIND: Final = 3
 """How many attempts a request makes before a refusal of its stream sends it to `placement`."""
 _MEASURE: Final = """\
@@ -121,7 +128,12 @@ _BOUND: Final = f"""\
     acl follows req.body -m reg '"previous_response_id"[[:space:]]*:[[:space:]]*"'
     acl has_session req.body -m reg '"session_params"[[:space:]]*:[[:space:]]*[{{]'
     http-request set-header {BOUND_HEADER} true if stored || responses {{ req.hdr(Content-Encoding) -m found }}
-    http-request set-header {BOUND_HEADER} true if has_body responses follows || has_body !responses has_session"""
+    http-request set-header {BOUND_HEADER} true if has_body responses follows || has_body !responses has_session
+    # These may be for a held gateway. `route` sets the patterns.
+    acl held req.hdr({HELD_HEADER}) -m found
+    acl held req.hdrs -u {HELD_ACLS[0]} -i -m reg
+    acl held_in_body req.body -u {HELD_ACLS[1]} -m reg
+    http-request set-header {BOUND_HEADER} true if held || has_body held_in_body"""
 _UNREPEATED: Final = f"""\
     acl has_api nbsrv({API_BACKEND}) gt 0
     acl unseen path /v1/responses
@@ -140,6 +152,7 @@ _PLACING: Final = f"""\
     acl asks var(txn.asks) -m found
     http-request set-var(txn.asks) bool(true) if has_api !repeated unseen {{ req.hdr({ATTEMPT_HEADER}) -m found }}
     http-request set-header {BOUND_HEADER} true if asks
+    http-request set-header {BOUND_HEADER} {PASSED} if unplaced {{ sc_get_gpt(4,0) gt 0 }}
     http-request set-var(txn.asks) bool(true) if has_api unplaced bound
     # While few gateways refuse a stream, the next ones in turn serve it.
     http-request set-var(txn.asks) bool(true) if has_api unplaced refused {{ var(txn.attempts) -m int ge {_BLIND} }}
@@ -165,9 +178,17 @@ _PLACING: Final = f"""\
     acl unready res.hdr({UNREADY_HEADER}) -m found
     http-response sc-set-gpt(1,0) res.hdr({UNREADY_HEADER}),crc32 if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
     http-response sc-set-gpt(2,0) srv_id if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
+    # A held gateway may have the version, if the patterns have missed it or the others have only just moved on.
+    acl uneven var({UNEVEN_VARIABLE}) -m int gt 0
+    acl not_ready res.hdr({STATUS_HEADER}) -m str 409
+    acl not_news res.hdr(Retry-After) -m found
+    acl not_news sc_get_gpt(4,0) gt 0
+    http-response sc-set-gpt(0,0) 0 if uneven not_ready !not_news
+    http-response sc-set-gpt(4,0) 1 if uneven not_ready !not_news
     use_backend {API_BACKEND} if asks
     use_backend {DIRECT} if pinned"""
-"""A request's tags are its place, the stream and the server of its last refusal, and whether the place is an owner's.
+"""A request's tags are its place, the stream and the server of its last refusal, whether the place is an owner's, and
+whether its version has passed on some gateway.
 
 If `placement` does not answer, as when `route` has stopped beside the user's HAProxy, the request goes anywhere.
 """
@@ -223,7 +244,7 @@ _GIVEN_UP: Final = _error(
 _ATTEMPT_RULES: Final = f"""\
     backlog 65535
     # By request: its failed runs, its attempts, and whether the last one reached nobody.
-    stick-table type binary len 20 size 1m expire 20s store gpc(3),gpt(4)
+    stick-table type binary len 20 size 1m expire 20s store gpc(3),gpt(5)
     http-request track-sc0 req.hdr({REQUEST_HEADER}),sha1
     acl given_up sc_get_gpc(0,0) ge {RUNS}
     http-request return status 500 {_GIVEN_UP} hdr X-Should-Retry false if given_up
@@ -390,7 +411,7 @@ frontend {FRONTEND}
     clitcpka-cnt 6
     acl stopping var(proc.stopping) -m found
     acl retried var(txn.retried) -m found
-    acl for_api path {" ".join(PATHS)} {METRICS_PATH}
+    acl for_api path {" ".join(PATHS)} {METRICS_PATH} {ROUTER_HOLD_PATH}
     acl for_api path_beg /workers/
     http-request return status 503 {_error(503, *STOPPING)} if stopping
     # Near the limit, idle connections must not keep other clients waiting.
@@ -547,6 +568,16 @@ defaults
     http-error status 503 {_error(503, "NoGateway", "no gateway is ready: see patchswarm fleet")}
     http-error status 504 {_error(504, "RouterTimeout", too_slow)} hdr X-Should-Retry false
 """
+
+
+def held_pattern(versions: Sequence[int]) -> str:
+    """Return a regular expression for the constraints that may name one of these versions, or "" for none.
+
+    It only saves an attempt, so it may leave versions out. `placement` reads the constraint itself.
+    """
+    names = '(exact_version"|max_version"|any_of"|version-exact|version-max|version-any-of)'
+    numbers = "|".join(f"{each:d}" for each in versions[-_MAX_PATTERNED:])
+    return numbers and f"{names}[[:space:]]*:([[:space:]0-9,[]*[[:space:],[])?({numbers})[^0-9]"
 
 
 def trust(ca_file: Path | None) -> str:

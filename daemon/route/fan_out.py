@@ -6,7 +6,7 @@ import asyncio
 import math
 import ssl
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -179,7 +179,7 @@ class FanOut:
         for target in targets:
             try:
                 async with asyncio.timeout(STRAGGLER_S):
-                    reply = await self._send(target, request, request.raw_path, {})
+                    reply = await self.send(target, request, request.raw_path, {})
             except TimeoutError:
                 continue
             if reply is not None and reply.status < 500:
@@ -237,7 +237,7 @@ class FanOut:
         pending = set(targets)
 
         async def ask(name: str) -> None:
-            if (reply := await self._send(targets[name], request, path, headers)) is not None:
+            if (reply := await self.send(targets[name], request, path, headers)) is not None:
                 (replies.accepted if reply.ok else replies.refused)[name] = reply
                 replies.silent.discard(name)
             pending.discard(name)
@@ -280,9 +280,9 @@ class FanOut:
             )
         return replies
 
-    async def check_all(self, headers: Mapping[str, str]) -> None:
-        """Send every gateway a health check with these headers."""
-        await asyncio.gather(*(self.check(each, headers) for each in self._gateways().values()))
+    async def check_all(self, headers: Mapping[str, str], held: Iterable[Target] = ()) -> None:
+        """Send every gateway, and the `held` ones, a health check with these headers."""
+        await asyncio.gather(*(self.check(each, headers) for each in (*self._gateways().values(), *held)))
 
     async def check(self, target: Target, headers: Mapping[str, str], query: str = "") -> Reply | None:
         """Send one gateway a health check. Return None if it does not answer."""
@@ -290,11 +290,14 @@ class FanOut:
 
     async def repeat(self, target: Target, request: web.Request, headers: Mapping[str, str]) -> Reply | None:
         """Send one gateway an earlier command again. Return None if it does not answer."""
-        return await self._send(target, request, request.raw_path, headers)
+        return await self.send(target, request, request.raw_path, headers)
 
-    async def _send(self, target: Target, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
+    async def send(
+        self, target: Target, request: web.Request, path: str, added: Mapping[str, str], body: bytes | None = None
+    ) -> Reply | None:
+        """Sign a call and send it to one gateway, by default with the caller's body. Return None without an answer."""
         headers = {name: request.headers[name] for name in (*CREDENTIALS, "Content-Type") if name in request.headers}
-        body = await request.read()
+        body = await request.read() if body is None else body
         headers |= self._caller.sign(target.node, request_digest(request.method, path, body))
         return await self._exchange(target.worker, request.method, path, {**headers, **added}, body)
 

@@ -7,7 +7,8 @@ import contextlib
 import os
 import tempfile
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import cached_property
 from typing import IO, Final
 
 import aiohttp
@@ -18,7 +19,7 @@ from multidict import CIMultiDict
 
 from ..config.units import format_address
 from ..errors import reason
-from ..gateway.access import BOUND_HEADER, UNREADY_HEADER
+from ..gateway.access import BOUND_HEADER, STATUS_HEADER, UNREADY_HEADER
 from ..gateway.errors import GatewayError
 from ..gateway.proxy.request import HOP_HEADERS, ProxiedRequest
 from ..gateway.proxy.request_body import parse_body
@@ -63,7 +64,7 @@ class _Fields(msgspec.Struct):
 
 
 class HeldRequest:
-    """A request whose body has arrived. It can be sent again after a response that has UNREADY_HEADER."""
+    """A request whose body has arrived. It can be sent again after a refusal, which is returned unsent."""
 
     def __init__(self, request: web.Request, body: IO[bytes]) -> None:
         self.request = request
@@ -75,8 +76,9 @@ class HeldRequest:
         if self._size_bytes:
             self.headers["Content-Length"] = str(self._size_bytes)
 
+    @cached_property
     def fields(self) -> Members:
-        """Return the members of the body that decide where it goes. A malformed one has none."""
+        """The members of the body that decide where it goes. A malformed one has none."""
         self._body.seek(0)
         data = self._body.read()
         try:
@@ -138,9 +140,12 @@ class HeldRequest:
             async with limit, sent as reply:
                 headers = CIMultiDict(each for each in reply.headers.items() if each[0].lower() not in _NOT_PASSED)
                 headers.update(added)
-                if UNREADY_HEADER in headers:
+                is_short = 0 < (reply.content_length or 0) <= SMALL_BUFFER_BYTES
+                if UNREADY_HEADER in headers or (is_short and has_passed(reply.status, headers)):
                     size_bytes = min(int(headers.pop("Content-Length", 0)), SMALL_BUFFER_BYTES)
-                    return web.Response(status=503, headers=headers, body=await reply.content.readexactly(size_bytes))
+                    body = await reply.content.readexactly(size_bytes)
+                    status = 503 if UNREADY_HEADER in headers else reply.status
+                    return web.Response(status=status, headers=headers, body=body)
                 response = web.StreamResponse(status=reply.status, headers=headers)
                 await response.prepare(self.request)
                 async for chunk in reply.content.iter_any():
@@ -153,6 +158,11 @@ class HeldRequest:
             if self.request.transport is not None:  # so that the response does not look complete
                 self.request.transport.close()
         return response
+
+
+def has_passed(status: int, headers: Mapping[str, str]) -> bool:
+    """Return whether a response says that its gateway has moved beyond the request's version."""
+    return headers.get(STATUS_HEADER, str(status)) == "409" and "Retry-After" not in headers
 
 
 class Spool:

@@ -37,6 +37,7 @@ from .config import (
     ENTRANCE_VARIABLE,
     FLOOR_VARIABLE,
     FRONTEND,
+    HELD_ACLS,
     MOVES,
     NOBODY,
     REFUSED_VARIABLE,
@@ -152,6 +153,7 @@ class Haproxy:
         self._retry_buffer = retry_buffer
         self._last_id = _FIRST_ID
         self._slots: list[int] = []
+        self._held_pattern = ""
         self.up_ids: dict[str, int] = {}
         """The IDs of the servers that were up at the last sync, by name."""
         self.first_limit = 0
@@ -293,6 +295,15 @@ class Haproxy:
         """Set the values of FLOOR_VARIABLE and UNEVEN_VARIABLE. Raises RouterError."""
         settings = f"{FLOOR_VARIABLE} str({floor[0]:d}.{floor[1]:d})", f"{UNEVEN_VARIABLE} int({is_uneven:d})"
         await self._run("; set var ".join(("experimental-mode on", *settings)))
+
+    async def divert_held(self, pattern: str) -> None:
+        """Send `placement` the requests that match. An earlier configuration ignores this. Raises RouterError."""
+        if pattern != self._held_pattern or (pattern and pattern not in await self._send(f"show acl #{HELD_ACLS[0]}")):
+            for acl in HELD_ACLS:
+                await self._send(f"clear acl #{acl}" + (pattern and f"; add acl #{acl} {pattern}"))
+            if self._retry_buffer is not None:
+                await self._retry_buffer.divert_held(pattern)
+            self._held_pattern = pattern
 
     async def stop_accepting(self) -> None:
         """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.

@@ -17,6 +17,7 @@ from aiohttp.typedefs import Handler
 from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError, UnknownStreamError
 from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
+from ..client.holds import ROUTER_HOLD_PATH
 from ..config.home import Home
 from ..errors import InUseError
 from ..gateway.drivers.routes import PAUSES
@@ -33,6 +34,7 @@ from .api import FleetApi, Target
 from .caller import Caller
 from .config import METRICS_PATH
 from .haproxy import Haproxy, RouterConfig, RouterError, SocketLostError, run_haproxy
+from .holds import Holds
 from .identity import identify
 from .metrics import render_metrics
 from .outages import Outages
@@ -79,7 +81,8 @@ class _Syncer:
             caller=self._caller,
             redial=self.outages.redial,
         )
-        self._placement = Placement(stream, selector, self.api.fan_out)
+        self._holds = Holds(stream, selector, self.api.fan_out, self.sync)
+        self._placement = Placement(stream, selector, self.api.fan_out, self._holds)
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
@@ -112,6 +115,7 @@ class _Syncer:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
                     self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
+                    self._holds.note(fleet)
                     await self._placement.sync(self.router)
                     await self.router.sync(self._workers, self._selector.unproven())
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
@@ -128,6 +132,9 @@ class _Syncer:
                     registered = self._tunnels = await self._client._register_router(self._name, router)  # noqa: SLF001
                 except (ForbiddenError, UnknownRouteError):
                     self._tunnels = Tunnels()
+                    raise
+                except LocalError:
+                    self._holds.note(None)
                     raise
                 self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
             self.outages.note(self._selector.gateways, registered)
@@ -156,8 +163,14 @@ class _Syncer:
         self._placement.extend(app)
         app.middlewares.append(release_queue)
         app.router.add_get(METRICS_PATH, metrics)
+        app.router.add_post(ROUTER_HOLD_PATH, self._holds.handle)
 
-    def _targets(self) -> dict[str, Target]:
+    async def end_requests(self) -> None:
+        """Have all gateways end this router's requests."""
+        await self.api.end_requests(self.secret, self._targets(held=True).values())
+
+    def _targets(self, *, held: bool = False) -> dict[str, Target]:
+        """Return the gateways that fleet-wide calls go to, or else those that a hold keeps out of them."""
         return {
             each.id: Target(
                 worker=worker,
@@ -167,7 +180,7 @@ class _Syncer:
                 kept=each.is_kept and bool(each.working),
             )
             for each in self._selector.gateways
-            if (worker := each.worker)
+            if (worker := each.worker) and held == (each.held_at is not None and not each.is_kept)
         }
 
     @contextlib.contextmanager
@@ -200,7 +213,7 @@ async def _serve_api(
     runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=1)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, backlog=65535).start()
         yield runner.addresses[0][1]
     finally:
         await runner.cleanup()
@@ -222,7 +235,7 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
         async with asyncio.timeout(_END_S):
             if running:
                 await router.sync([])  # or the ended requests would be retried
-                await syncer.api.end_requests(syncer.secret)
+                await syncer.end_requests()
                 await _until_idle(router, config)
             await router.finish()
 

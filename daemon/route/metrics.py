@@ -28,12 +28,14 @@ class _FleetCollector(Collector):
         reports = [each.report for each in up if each.report]
         running = sum(each.report.running if each.report else each.requests + each.retries for each in up)
         busy = min(sum(map(_busy, up)) / max(self._serving, 1), 1)
+        held = sum(each.held_at is not None for host in self._hosts if host.online for each in host.gateways)
         gauge, counter = GaugeMetricFamily, CounterMetricFamily
         for kind, name, text, value in (
             (gauge, "queued_requests", "Requests that wait in this router", stats.waiting),
             (gauge, "engine_waiting_requests", "Requests that wait in engines", sum(each.waiting for each in reports)),
             (gauge, "engine_running_requests", "Requests that engines are running", running),
             (gauge, "busy_ratio", "Mean use of the serving engines, from 0 to 1", busy),
+            (gauge, "held_hosts", "Engines that are held at a version, which no other metric counts", held),
             (counter, "refused_requests", "POST requests that this router answered with 503", stats.refused),
         ):
             family = kind(f"patchswarm_route_{name}", text, labels=["stream"])
@@ -55,10 +57,11 @@ def _busy(server: ServerStats) -> float:
 
 
 def _states(host: FleetHost) -> list[str]:
-    """A host that has no gateway yet counts while it fetches its first version."""
+    """A host that has no gateway yet counts while it fetches its first version. Held engines do not count."""
     if not host.online or host.role != "rollout":
         return []
     if not host.gateways:
         return ["loading"] if host.committed is None and host.source == "report" else []
-    is_loading = (each.restarting or "no weights confirmed yet" in each.problem for each in host.gateways)
+    free = (each for each in host.gateways if each.held_at is None)
+    is_loading = (each.restarting or "no weights confirmed yet" in each.problem for each in free)
     return ["loading" if each else "started" for each in is_loading]

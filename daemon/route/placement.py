@@ -1,9 +1,9 @@
 """Find the gateway for a request that not every gateway can serve.
 
-Such a request needs a response or a session that one engine has stored, or a stream that some gateways have refused.
-HAProxy sends one of its attempts here. The answer is a 503 that names the server for the next attempt, so the tokens
-do not pass through this process. A request is forwarded from here only if HAProxy cannot repeat it, or lacks its
-gateway.
+Such a request needs a response or a session that one engine has stored, a version at which some are held, or a stream
+that some gateways have refused. HAProxy sends one of its attempts here. The answer is a 503 that names the server for
+the next attempt, so the tokens do not pass through this process. A request is forwarded from here only if HAProxy
+cannot repeat it, or lacks its gateway.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ...protocol.ids import digest
+from ..client.holds import HELD_HEADER
 from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
 from ..gateway.drivers.base import member
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
-from .config import ANYWHERE, ATTEMPTS, PLACE_HEADER
+from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, held_pattern
 from .fan_out import FanOut, NoGatewayError, Target
-from .forwarding import HeldRequest, Spool
+from .forwarding import HeldRequest, Spool, has_passed
 from .haproxy import Haproxy, server_name
+from .holds import Holds
 from .outages import WAIT_S
 from .workers import Gateway, WorkerSelector
 
@@ -41,6 +43,7 @@ _POLL_S: Final = 0.25
 _ASK_S: Final = 5.0
 _VOTERS: Final = 3
 """How many gateways a search asks first. It ends if they all refuse the client's credentials."""
+_HELD_TRIES: Final = 3
 _SEARCH_WIDTH: Final = 32
 _LOOKUPS: Final = 256
 """How many gateways all searches together ask at a time."""
@@ -66,7 +69,8 @@ class _Health(msgspec.Struct):
 class Placement:
     """Places the requests of one router. Call `sync` after each selection, and before HAProxy's list changes."""
 
-    def __init__(self, stream: str, selector: WorkerSelector, fan_out: FanOut) -> None:
+    def __init__(self, stream: str, selector: WorkerSelector, fan_out: FanOut, holds: Holds) -> None:
+        self._holds = holds
         self._stream = stream
         self._selector = selector
         self._fan_out = fan_out
@@ -88,8 +92,9 @@ class Placement:
         self._router, self._entrance = router, await router.entrance()
         states = {state for each in gateways if each.is_used for state in each.streams.items()}
         states |= {(self._stream, each.listed) for each in gateways if each.is_used}
-        is_uneven = len(states) > len(dict(states))
+        is_uneven = len(states) > len(dict(states)) or self._holds.exist
         await router.separate_streams(self._selector.floor(), is_uneven=is_uneven)
+        await router.divert_held(held_pattern(self._holds.passed))
 
     def extend(self, app: web.Application) -> None:
         """Take the requests that HAProxy sends here, and survey the gateways while `app` runs."""
@@ -118,12 +123,18 @@ class Placement:
         except ValueError:
             raise InvalidRequestError(f"{PLACE_HEADER} is not three numbers") from None
         is_repeated = attempts(request) > 1 and made < ATTEMPTS - 1
+        is_passed = request.headers.get(BOUND_HEADER) == PASSED
         if BOUND_HEADER in request.headers and made:
             await asyncio.sleep(_POLL_S)  # the selector may not know yet why the last attempt failed
         if BOUND_HEADER in request.headers and (gateway := await self._owner(waiting)):
             if is_repeated and (server := self._server(gateway)):
                 return _placed(server, {BOUND_HEADER: "true"})
             return await self._forward(waiting, gateway)
+        is_ours = stream_crc in (0, zlib.crc32(self._stream.encode()))  # an adapter's versions have their own numbers
+        if BOUND_HEADER in request.headers and (is_ours or _wants_held(request)):
+            response = await self._to_held(waiting, made, is_passed=is_passed)
+            if response is not None and (is_repeated or response.prepared or _wants_held(request)):
+                return response
         waiting.headers.popall(BOUND_HEADER, None)
         if is_repeated:
             others = await self._until_served(waiting, stream_crc, refuser) if stream_crc else []
@@ -134,6 +145,9 @@ class Placement:
                 response = await self._forward(waiting, gateway)
                 if UNREADY_HEADER not in response.headers:
                     break
+        if not response.prepared and has_passed(response.status, response.headers):
+            held = await self._to_held(waiting, made, is_passed=True)
+            return response if held is None else held
         return response
 
     def _server(self, gateway: Gateway) -> int:
@@ -145,6 +159,40 @@ class Placement:
         if (worker := gateway.worker) is None:
             raise NoGatewayError("the gateway that this request needs cannot be reached")
         return await waiting.to_gateway(self._fan_out, worker, lambda: gateway.id in self._owners)
+
+    # -- held versions ----------------------------------------------------------------------------------------
+
+    async def _to_held(self, waiting: HeldRequest, made: int, *, is_passed: bool) -> web.StreamResponse | None:
+        """Forward a request to a gateway whose hold it names, or return None for the others. Raises GatewayError."""
+        request, is_required = waiting.request, _wants_held(waiting.request)
+        try:
+            constraint = find_constraint(request, waiting.fields)
+        except GatewayError:  # any gateway can refuse it
+            return None
+        if not is_required and self._holds.prefers_others(constraint, made, is_passed=is_passed):
+            return None
+        if is_required and not constraint.names(constraint.first_from(0) or 0):
+            raise InvalidRequestError(f"{HELD_HEADER} needs a version", remedy="add X-Weight-Version-Exact")
+        began_s = time.monotonic()
+        while True:
+            named = self._holds.named_by(constraint, session_of(request.headers), made)
+            if not (named or is_required):
+                return None
+            if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
+                return response
+            wait_s = (WAIT_S if named else RETURN_S) if constraint.wait_s is None else constraint.wait_s
+            if time.monotonic() >= began_s + wait_s / attempts(request):
+                raise NoGatewayError(f"no {'reachable ' if named else ''}host is held at {constraint}")
+            await asyncio.sleep(_POLL_S)
+
+    async def _first_to_accept(self, waiting: HeldRequest, gateways: list[Gateway]) -> web.StreamResponse | None:
+        """Return the first answer, or else the last refusal, or None if no gateway can be reached."""
+        response, waiting.headers[BOUND_HEADER] = None, "true"
+        for gateway in gateways:
+            with contextlib.suppress(NoGatewayError), self._holds.running(gateway):
+                if (response := await self._forward(waiting, gateway)).prepared:
+                    break
+        return response
 
     # -- stored responses and sessions ------------------------------------------------------------------------
 
@@ -224,7 +272,7 @@ class Placement:
         """
         found, until_s = self._serving(stream_crc, refuser), time.monotonic()
         with contextlib.suppress(GatewayError):  # any gateway can refuse it
-            until_s += 0 if found else find_constraint(waiting.request, waiting.fields()).wait_s or 0
+            until_s += 0 if found else find_constraint(waiting.request, waiting.fields).wait_s or 0
         while not found and self._router and self._router.up_ids and (left_s := until_s - time.monotonic()) > 0:
             await asyncio.sleep(min(left_s, _POLL_S))
             found = self._serving(stream_crc, 0)
@@ -277,8 +325,14 @@ class Placement:
             gateway.streams, gateway.serves_any = health.adapter_streams, health.ready
         elif not gateway.is_used:  # no health check would find that its own address fails
             gateway.wants_tunnel = True
-        if reply is None or gateway.streams:
+        if gateway.held_at is not None and not gateway.is_used:  # this stands in for HAProxy's check
+            gateway.working = {worker} if worker and reply and reply.ok else set()
+        if reply is None or gateway.streams or gateway.held_at is not None:
             gateway.survey_due_s = time.monotonic() + _SURVEY_S
+
+
+def _wants_held(request: web.Request) -> bool:
+    return request.headers.get(HELD_HEADER, "").lower() in {"true", "1"}
 
 
 def _placed(server: int, headers: dict[str, str]) -> web.Response:
@@ -292,7 +346,7 @@ def _stored_name(waiting: HeldRequest) -> str:
     if path.startswith("/v1/responses/") and (name := path.split("/")[3]) not in {"compact", "input_tokens", "render"}:
         return name.encode(errors="replace").decode()
     try:
-        body = waiting.fields()
+        body = waiting.fields
         if path.startswith("/v1/responses"):
             found = member(body, "previous_response_id")
         elif path in {"/open_session", "/close_session"}:

@@ -91,6 +91,7 @@ class Gateway:
     reloading: bool = False
     serving: Order | None = None
     lag: int = 0
+    held_at: int | None = None
     direct: Worker | None = None
     problem: str = ""
     """Why `direct` is None."""
@@ -157,7 +158,8 @@ class WorkerSelector:
     A gateway qualifies if it is ready and at most `max_lag` versions behind the freshest usable one, so a publish
     never empties the list. While none of those works, the ones whose engines are restarting qualify too, because they
     hold the requests that ask to wait. A gateway that does not qualify is kept while it can serve another stream.
-    One that reloads in its turn would hold every request, so it is left out while another one works.
+    One that reloads in its turn would hold every request, so it is left out while another one works. A held one
+    never qualifies.
 
     `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
     of the gateway that answers on a path, "" for any other server, or None if nothing answers.
@@ -208,13 +210,14 @@ class WorkerSelector:
             if up is None:
                 gateway.working = set(gateway.paths)
             self._watch(gateway, now_s)
-        usable = {key: each for key, each in self._gateways.items() if each.ready and admits(each.id, each.serving)}
+        free = {key: each for key, each in self._gateways.items() if each.held_at is None}
+        usable = {key: each for key, each in free.items() if each.ready and admits(each.id, each.serving)}
         has_choice = any(each.working and not each.reloading for each in usable.values())
         aside = {key for key, each in self._gateways.items() if each.reloading and has_choice}
         usable = {key: each for key, each in usable.items() if key not in aside}
         limit = min((each.lag for each in usable.values() if each.working), default=math.inf) + self._max_lag
         for key, gateway in self._gateways.items():
-            stands_in = limit == math.inf and gateway.restarting and admits(gateway.id, None)
+            stands_in = limit == math.inf and key in free and gateway.restarting and admits(gateway.id, None)
             gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
             # If the router's stream is the model's, its trouble reaches the adapters, which run on those weights.
             has_others = fleet.stream in gateway.streams and gateway.serves_any and key not in aside
@@ -236,7 +239,7 @@ class WorkerSelector:
         """Return the IDs of the ready gateways that pass their checks, or are left out only because they lag."""
         ready = [each for each in self._gateways.values() if each.ready]
         if not any(each.listed and each.working for each in ready):
-            return []
+            ready = [each for each in ready if each.held_at is not None and each.working]
         return sorted(each.id for each in ready if each.working or (each.paths and not each.was_listed))[:MAX_REACHED]
 
     def wanted_tunnels(self) -> list[GatewayName]:
@@ -262,7 +265,9 @@ class WorkerSelector:
                     if each.ready and not gateway.ready and gateway.is_doubtful and gateway.lookup_due_s < math.inf:
                         gateway.lookup_due_s = now_s  # it may have been too busy starting to give its ID
                     gateway.ready, gateway.restarting, gateway.vanished_s = each.ready, each.restarting, -math.inf
-                    gateway.reloading = each.reloading
+                    if each.held_at != gateway.held_at:
+                        gateway.survey_due_s = 0.0
+                    gateway.reloading, gateway.held_at = each.reloading, each.held_at
                     gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
                     self._gateways[key] = gateway
         members = {host.node for host in fleet.hosts}
@@ -294,7 +299,8 @@ class WorkerSelector:
         gateway.working &= set(gateway.paths)
 
     def _watch(self, gateway: Gateway, now_s: float) -> None:
-        if gateway.working or not (gateway.is_kept or (gateway.listed and gateway.ready)):
+        is_needed = gateway.listed or gateway.held_at is not None
+        if gateway.working or not (gateway.is_kept or (is_needed and gateway.ready)):
             gateway.any_ok_s, gateway.was_warned_of = now_s, False
         elif now_s - gateway.any_ok_s > _WARN_S and not gateway.was_warned_of:
             gateway.was_warned_of = True

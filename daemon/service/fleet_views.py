@@ -74,12 +74,14 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
                 reachable=missed_by(each) is None if routers and each.url else None,
                 restarting=host.online and each.serving is None and each.method == RESTART,
                 reloading=host.online and each.method == RELOAD,
+                held_at=each.held_at,
             )
             for each in gateways
         ],
         problem=next(filter(None, problems), ""),
         seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},
         release="older" if host.release == "" else host.release,
+        held_at=host.held_at,
         awaited_folder=host.call.folder if host.call and not lag(host.call.latest) else "",
     )
 
@@ -99,7 +101,7 @@ def timeout_message(result: BarrierResult, latest: int | None) -> str:
     if latest is None or latest < result.version:
         text += "; nothing is published in this stream" if latest is None else f"; the latest version is {latest}"
     if not result.total:
-        text += "; no rollout host that follows it is online"
+        text += "; no rollout host that follows it is online, or all are held"
     if result.stragglers:
         text += "; stragglers: " + ", ".join(_straggler(each, result.until) for each in result.stragglers[:_NAMED])
     if len(result.stragglers) > _NAMED:

@@ -70,8 +70,8 @@ class GatewayRegistry:
             if served and registration.turn and registration.turn.reload is Reload.ASIDE:
                 method = RELOAD
             problem = registration.problems.get(stream, registration.problem)
-            settings = registration.settings.get(stream)
-            streams[stream] = GatewayReport(url, order, shortened(problem), method, load_ms, settings)
+            settings, held_at = registration.settings.get(stream), registration.held.get(stream)
+            streams[stream] = GatewayReport(url, order, shortened(problem), method, load_ms, settings, held_at)
         self._gateways[name] = _Gateway(
             self._clock() + registration.ttl_s,
             registration.worker,

@@ -25,16 +25,19 @@ class FleetCollector(Collector):
         serving = _gauge("serving_version", "Oldest version that a host's engines serve", *labels)
         contact = _gauge("last_contact_seconds", "Time since the last contact with a host", *labels)
         ready = _gauge("gateway_ready", "1 if a gateway is ready", *labels, "url")
+        held = _gauge("held_version", "Version at which a host is held", *labels)
         for fleet in self._fleets():
             hosts = [host for host in fleet.hosts if host.role != "publisher" or host.gateways]
             online = [host for host in hosts if host.online]
             if online and all(host.source == "pending" for host in online):
                 continue  # the first scrape only subscribes
+            free = [host for host in online if host.held_at is None]
+            lags = [{each.lag for each in host.gateways if each.held_at is None} for host in free]
             for state, count in (
-                ("online", len(online)),
+                ("online", len(free)),
                 ("departed", len(hosts) - len(online)),
-                ("committed", sum(host.lag == 0 for host in online)),
-                ("serving", sum({each.lag for each in host.gateways} == {0} for host in online)),
+                ("committed", sum(host.lag == 0 for host in free)),
+                ("serving", lags.count({0})),
             ):
                 counts.add_metric([fleet.stream, state], count)
             for host in online:
@@ -43,14 +46,14 @@ class FleetCollector(Collector):
                 values = [fleet.stream, host.name, host.node[:10], host.site]
                 for gauge, value in (
                     (committed, host.committed),
-                    (serving, host.serving),
+                    (serving, host.serving) if host.held_at is None else (held, host.held_at),
                     (contact, host.last_contact_s),
                 ):
                     if value is not None:
                         gauge.add_metric(values, value)
                 for url, is_ready in {each.url: each.ready for each in host.gateways}.items():
                     ready.add_metric([*values, url], is_ready)
-        return counts, committed, serving, contact, ready
+        return counts, committed, serving, contact, ready, held
 
 
 def _gauge(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:

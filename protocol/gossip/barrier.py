@@ -76,7 +76,7 @@ class AwaitedRouters:
 def counts(host: HostState, until: Until) -> bool:
     """Return whether a barrier waits for this host. A publisher counts only if it also runs an engine."""
     roles = (Role.ROLLOUT,) if until == "serving" else (Role.ROLLOUT, Role.WORKER)
-    return host.online and (host.report.role in roles or bool(host.report.gateways))
+    return host.online and host.held_at is None and (host.report.role in roles or bool(host.report.gateways))
 
 
 def tally(

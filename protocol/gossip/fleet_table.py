@@ -44,10 +44,17 @@ class HostState:
     call: UpdateCall | None = None
 
     @property
+    def held_at(self) -> int | None:
+        """The oldest hold among the host's engines; None unless one is held and none takes training rollouts."""
+        holds = [each.held_at for each in self.report.aside if each.held_at is not None]
+        return None if self.report.gateways else min(holds, default=None)
+
+    @property
     def serving(self) -> Order | None:
         """The oldest version among the host's engines; None unless there is one and all have confirmed weights."""
-        versions = [each.serving for each in self.report.gateways if each.serving is not None]
-        return min(versions) if versions and len(versions) == len(self.report.gateways) else None
+        gateways = self.report.gateways if self.held_at is None else self.report.aside
+        versions = [each.serving for each in gateways if each.serving is not None]
+        return min(versions) if versions and len(versions) == len(gateways) else None
 
 
 @dataclass(frozen=True, slots=True)

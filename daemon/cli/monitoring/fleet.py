@@ -52,8 +52,15 @@ def _row(host: FleetHost) -> list[str]:
         unknown if host.serving is None else str(host.serving),
         ",".join(each.url for each in host.gateways) or unknown,
         f"{format_duration(host.last_contact_s)} ago",
-        _state(host),
+        ", ".join(filter(None, [*_holds(host), _state(host)])),
     ]
+
+
+def _holds(host: FleetHost) -> list[str]:
+    held = [each for each in host.gateways if each.held_at is not None]
+    if len(held) == len(host.gateways) and len({each.held_at for each in held}) == 1:
+        return [f"held at {held[0].held_at}"]
+    return [f"{each.url} held at {each.held_at}" for each in held]
 
 
 def _state(host: FleetHost) -> str:
@@ -65,9 +72,11 @@ def _state(host: FleetHost) -> str:
         return "no report yet"
     if host.role == "publisher" and not host.gateways:
         return "publisher"
+    if host.held_at is not None:
+        return "loading" if any(each.serving != each.held_at for each in host.gateways) else ""
     if host.lag != 0:
         return "no version yet" if host.lag is None else f"{host.lag} behind"
-    return "loading" if any(each.lag != 0 for each in host.gateways) else "current"
+    return "loading" if any(each.lag != 0 and each.held_at is None for each in host.gateways) else "current"
 
 
 @click.command()
@@ -97,7 +106,7 @@ def wait(
 ) -> None:
     """Wait until enough hosts have committed or serve a version.
 
-    Offline hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
+    Offline and held hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
     """
     from ...client.errors import BarrierTimeoutError
 

@@ -1,0 +1,39 @@
+"""Define the call with which a router holds a host at a version."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+ROUTER_HOLD_PATH: Final = "/patchswarm/router/hold"
+HELD_HEADER: Final = "X-Patchswarm-Held"
+"""With "true", only a held host may answer a request, even while the others serve the same version."""
+
+
+class HoldRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of POST /patchswarm/router/hold. A null `version` releases the host."""
+
+    host: Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
+    version: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
+    force: bool = False
+
+
+class HostHold(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `hold` or `release`."""
+
+    stream: str
+    host: str
+    node: str
+    version: int | None
+    """The version at which the host is held; None after a release."""
+    reached: bool
+    """Whether it serves that version or, after a release, has caught up."""
+    reason: str = ""
+    """Why it does not yet."""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers with which a router sends a request to a host that is held at this version."""
+        return {} if self.version is None else {"X-Weight-Version-Exact": str(self.version), HELD_HEADER: "true"}

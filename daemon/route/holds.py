@@ -1,0 +1,248 @@
+"""Pass a trainer's hold on to one host, and choose the held host for a request that names its version.
+
+The hosts store their holds and report them, so every router knows them and none has anything to remember. A held
+gateway is no server of HAProxy, where a session or a retry could lead to it. `placement` forwards its requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+import statistics
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from ...protocol.ids import digest
+from ..client.fleet import FleetHost, FleetStatus
+from ..client.holds import HoldRequest, HostHold
+from ..gateway.constraint import Constraint
+from ..gateway.errors import GatewayError, InvalidRequestError
+from ..gateway.hold_call import HOLD_PATH, HoldCall, HoldState
+from ..gateway.proxy.control_right import refuse_routers_guest
+from ..gateway.proxy.request_body import read_call
+from .fan_out import STRAGGLER_S, FanOut, NoGatewayError, Reply, Target
+from .workers import Gateway, WorkerSelector
+
+RETURN_S: Final = 20.0
+"""How long hosts may be missing from the fleet's list after their daemon or the router's has restarted."""
+_REPORT_S: Final = 10.0
+"""How long a call waits for the fleet's list to show what the gateway has confirmed."""
+_POLL_S: Final = 0.05
+_HELD_ATTEMPTS: Final = 4
+_NAMED: Final = 10
+_ID_DIGITS: Final = 6
+
+
+class UnknownHostError(GatewayError):
+    """No online host with an engine has this name."""
+
+    remedy = "give a name, a node ID or a gateway's URL from 'patchswarm fleet'"
+    status = 404
+
+
+class HoldRefusedError(GatewayError):
+    """The hold cannot be set, and repeating the call will not change that."""
+
+    status = 409
+
+
+class Holds:
+    """The holds of one router's stream. Call `note` after each selection. `resync` makes one."""
+
+    def __init__(
+        self, stream: str, selector: WorkerSelector, fan_out: FanOut, resync: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._stream = stream
+        self._selector = selector
+        self._fan_out = fan_out
+        self._resync = resync
+        self._hosts: list[FleetHost] = []
+        self._nameless: set[str] = set()
+        self._complete_s = -math.inf
+        """From when on a host that the list lacks is really not there."""
+        self._held: dict[int, list[Gateway]] = {}
+        self._usual: int | None = None
+        """The median version of the gateways in HAProxy's list, which no single host decides."""
+        self._oldest: int | None = None
+        self._leaving: Counter[str] = Counter()
+        """By gateway, the running calls that hold it."""
+        self._requests: Counter[str] = Counter()
+
+    def note(self, fleet: FleetStatus | None) -> None:
+        """Take the list behind the last selection, or None if the daemon has not answered."""
+        nameless = {each.node for each in fleet.hosts if each.source != "report"} if fleet else set()
+        if nameless - self._nameless or (fleet is None and self._hosts):
+            self._complete_s = time.monotonic() + RETURN_S
+        if fleet is None:
+            return
+        self._hosts, self._nameless, self._held = fleet.hosts, nameless, {}
+        for gateway in self._selector.gateways:
+            if gateway.held_at is not None:
+                self._held.setdefault(gateway.held_at, []).append(gateway)
+        versions = [each.serving[1] for each in self._selector.gateways if each.listed and each.serving]
+        self._usual = statistics.median_low(versions) if versions else None
+        self._oldest = min(versions, default=None)
+
+    # -- requests ---------------------------------------------------------------------------------------------
+
+    @property
+    def exist(self) -> bool:
+        """Whether a gateway is held, or is about to be."""
+        return bool(self._held or self._leaving)
+
+    @property
+    def passed(self) -> list[int]:
+        """The held versions that most other gateways can no longer serve, in ascending order."""
+        return sorted(each for each in self._held if self._usual is None or each < self._usual)
+
+    def prefers_others(self, constraint: Constraint, attempt: int, *, is_passed: bool) -> bool:
+        """Return whether a request goes to the gateways that are not held. It `is_passed` if one has refused it.
+
+        A synchronous trainer names one version too. Its batch must not land on one host while most others can serve
+        it, nor fail with that host while any other can.
+        """
+        version = self._oldest if attempt >= _HELD_ATTEMPTS else None if is_passed else self._usual
+        return version is not None and constraint.first_from(version) is not None
+
+    def named_by(self, constraint: Constraint, session: bytes, attempt: int) -> list[Gateway]:
+        """Return the gateways whose hold a constraint names, in the order in which this attempt tries them."""
+        named = [each for version, held in self._held.items() if constraint.names(version) for each in held]
+        able = [each for each in named if each.working and _serves(each, each.held_at)]
+        if attempt:  # one that fails at once has the fewest requests
+            able.sort(key=lambda each: each.id)
+            first = attempt % max(len(able), 1)
+            able = able[first:] + able[:first]
+        elif session:
+            able.sort(key=lambda each: digest(each.id.encode() + session))
+        else:
+            able.sort(key=lambda each: (self._requests[each.id], random.random()))  # noqa: S311
+        return able or random.sample(named, len(named))
+
+    def running(self, gateway: Gateway) -> contextlib.AbstractContextManager[None]:
+        """Count a request at a gateway while the context lasts."""
+        return _counted(self._requests, [gateway.id])
+
+    # -- the trainer's call -----------------------------------------------------------------------------------
+
+    async def handle(self, request: web.Request) -> web.Response:
+        """Set, move or release the hold of all engines of one host. Raises GatewayError."""
+        refuse_routers_guest(request)
+        call = await read_call(request, HoldRequest)
+        await self._resync()
+        host, gateways = self._find(call.host)
+        ids = [each.id for each in gateways]
+        if call.version is not None and not call.force and any(each.held_at is None for each in gateways):
+            self._require_other(host, ids)
+        with _counted(self._leaving, [] if call.version is None else ids):
+            await self._resync()  # from now on, even a large request is sent again if this host refuses it
+            replies = await asyncio.gather(*(self._send(each, request, call) for each in gateways))
+            for reply in replies:
+                if reply is not None and not reply.ok and reply.status not in {404, 405}:
+                    if reply.status == 403 and b"signature" in reply.body and time.monotonic() < self._complete_s:
+                        raise NoGatewayError(f"{host.name} does not accept this router's signature yet")
+                    return reply.response()
+            states = [_state(host, each, call) for each in replies]
+            reached = all(each.reached for each in states)
+            await self._until_reported(host, ids, call.version, is_served=reached)
+        result = HostHold(
+            stream=self._stream,
+            host=host.name,
+            node=host.node,
+            version=call.version,
+            reached=reached,
+            reason=next((each.reason for each in states if not each.reached), ""),
+        )
+        return web.Response(body=msgspec.json.encode(result), content_type="application/json")
+
+    def _find(self, name: str) -> tuple[FleetHost, list[Gateway]]:
+        """A node's ID comes first, because a host chooses its own name and URL."""
+        found = [each for each in self._hosts if len(name) >= _ID_DIGITS and each.node.startswith(name)]
+        found = found or [each for each in self._hosts if name == each.name or _urls(each, name)]
+        found = [each for each in found if each.online] or sorted(found, key=lambda each: each.last_contact_s)[:1]
+        found = [each for each in found if each.gateways] or found  # such as the head's daemon on the same machine
+        if not found:
+            names = [each.name for each in self._hosts if each.online and each.gateways]
+            if not names:
+                raise NoGatewayError(f"no host serves stream {self._stream} yet")
+            raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}, only {_some(names)}"))
+        if len(found) > 1:
+            nodes = _some([each.node[:10] for each in found])
+            raise InvalidRequestError(f"{name!r} names {len(found)} hosts", remedy=f"give one of the node IDs {nodes}")
+        host, urls = found[0], _urls(found[0], name)
+        if not host.online and host.last_contact_s > RETURN_S:
+            raise self._final(UnknownHostError(f"{host.name} is offline", remedy="start it, or choose another host"))
+        gateways = [each for each in self._selector.gateways if each.node == host.node]
+        if gateways := [each for each in gateways if not urls or each.url in urls]:
+            return host, gateways
+        problem = f"{host.name} has no gateway for stream {self._stream}"
+        raise NoGatewayError(problem) if host.role == "rollout" else self._final(UnknownHostError(problem))
+
+    def _require_other(self, host: FleetHost, ids: list[str]) -> None:
+        others = (each for each in self._selector.gateways if each.id not in ids and each.id not in self._leaving)
+        if not any(each.held_at is None and each.paths and (each.ready or each.restarting) for each in others):
+            problem = f"holding {host.name} would leave no host for training"
+            raise self._final(HoldRefusedError(problem, remedy="start or release another host, or force the hold"))
+
+    def _final(self, error: GatewayError) -> GatewayError:
+        """Make an error retryable while the list may be incomplete."""
+        return NoGatewayError(error.args[0], remedy=error.remedy) if time.monotonic() < self._complete_s else error
+
+    async def _send(self, gateway: Gateway, request: web.Request, call: HoldRequest) -> Reply | None:
+        body = msgspec.json.encode(HoldCall(stream=self._stream, version=call.version, wait_s=call.wait_s))
+        with contextlib.suppress(TimeoutError):
+            if worker := gateway.worker:
+                async with asyncio.timeout(call.wait_s + STRAGGLER_S):
+                    target = Target(worker, False, None, gateway.node)
+                    return await self._fan_out.send(target, request, HOLD_PATH, {}, body)
+        return None
+
+    async def _until_reported(self, host: FleetHost, ids: list[str], version: int | None, *, is_served: bool) -> None:
+        """The caller's next request or barrier must find the fleet as the call has left it."""
+        until_s = time.monotonic() + _REPORT_S
+        while time.monotonic() < until_s:
+            shown = [each for each in self._selector.gateways if each.id in ids and each.held_at == version]
+            if is_served and version is not None:
+                shown = [each for each in shown if _serves(each, version)]
+            if len(shown) == len(ids):
+                return await self._resync()
+            await asyncio.sleep(_POLL_S)
+        raise NoGatewayError(f"{host.name} has accepted the call, but the fleet's reports do not show that yet")
+
+
+def _state(host: FleetHost, reply: Reply | None, call: HoldRequest) -> HoldState:
+    if reply is None:
+        raise NoGatewayError(f"the gateway of {host.name} does not answer")
+    if not reply.ok or (state := reply.decode(HoldState)) is None:
+        raise HoldRefusedError(f"the gateway of {host.name} is too old to be held", remedy="upgrade patchswarm there")
+    if state.version != call.version:
+        change = "released it" if state.version is None else f"held it at version {state.version}"
+        raise HoldRefusedError(f"while this call waited for {host.name}, another has {change}")
+    return state
+
+
+def _serves(gateway: Gateway, version: int | None) -> bool:
+    return gateway.ready and gateway.serving is not None and gateway.serving[1] == version
+
+
+def _urls(host: FleetHost, name: str) -> set[str]:
+    return {each.url for each in host.gateways if name.rstrip("/") in (each.url, each.url.partition("://")[2])}
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+
+
+@contextlib.contextmanager
+def _counted(counter: Counter[str], names: list[str]) -> Iterator[None]:
+    counter.update(names)
+    try:
+        yield
+    finally:
+        counter -= Counter(names)  # in place, and without zeros
