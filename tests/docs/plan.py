@@ -25,7 +25,7 @@ class Read:
 WALKS = ("README.md", "docs/tutorial.md")
 """Pages whose blocks are pasted into one shell, starting from nothing. The tutorial runs in tests/engines."""
 
-TALES = ("docs/reference/gateway.md", "docs/operations.md")
+TALES = ("docs/evaluation.md", "docs/reference/gateway.md", "docs/operations.md")
 """Pages whose blocks are run by a test that knows what happens between them."""
 
 EXAMPLES = {
@@ -61,6 +61,7 @@ SHELL = {
         "cd ": Run(),
         "python - ": Run(),
     },
+    "docs/evaluation.md": {"patchswarm hold": Read("needs a fleet", ("tests/daemon/route/test_holds.py",))},
     "docs/scheduled-trainers.md": dict.fromkeys(
         ("install -m 600", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
     ),
