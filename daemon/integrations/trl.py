@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
@@ -16,7 +17,10 @@ from ..errors import BadInputError, DaemonError
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
 from ..trainer.publisher import Publisher, patience_of
+from .host_settings import Choice, declare
+from .releases import warn_if_untested
 from .settings import publisher_for
+from .trl_logging import log_metrics_of, on_head
 from .trl_rollout import FleetRollout, RolloutError
 
 __all__ = ["FleetRollout", "PatchswarmCallback", "RolloutError"]
@@ -26,6 +30,7 @@ class PatchswarmCallback:
     """A TrainerCallback that publishes the model. It does not import transformers.
 
     The model is also published when training begins, so that the fleet never keeps an earlier run's weights.
+    The trainer's logs get the `patchswarm/` metrics.
 
     Args:
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
@@ -39,6 +44,8 @@ class PatchswarmCallback:
         fp8_power_of_two: See `Publisher.publish_model`. Needs `fp8_block`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
+        engine_settings: A mapping of settings that the hosts must have. True binds them to those of a FleetRollout,
+            which are otherwise advisory, and False declares none.
 
     Attributes:
         version: The latest version published. Ranks other than 0 know it only for a blocking publish of the live model.
@@ -57,7 +64,10 @@ class PatchswarmCallback:
         fp8_power_of_two: bool = False,
         blocking: bool = True,
         layout_change: bool = False,
+        engine_settings: Choice = None,
     ) -> None:
+        if "trl" in sys.modules:
+            warn_if_untested("trl")
         if every_steps is not None and every_steps < 1:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
         if fp8_block is not None and every_steps is None:
@@ -77,6 +87,8 @@ class PatchswarmCallback:
         self.version: int | None = None
         self._pending: Future[int] | None = None
         self._awaits_copy = False
+        self._step: int | None = None
+        """The step whose weights were published last, while the model still has them."""
         self._publisher = publisher_for(stream) if isinstance(stream, Publisher) else None
         self._stream = stream if isinstance(stream, str) else None
         self._every_steps = every_steps
@@ -85,6 +97,9 @@ class PatchswarmCallback:
         self._fp8: dict[str, Any] = {"fp8_block": fp8_block, "fp8_power_of_two": fp8_power_of_two}
         self._blocking = blocking
         self._layout_change = layout_change
+        self._engine_settings = engine_settings
+        self._settings_of: Callable[[Any], dict[str, Any]] | None = None
+        """Derives the engine settings from the trainer's arguments, if the fleet generates its rollouts."""
 
     @property
     def publisher(self) -> Publisher:
@@ -100,6 +115,9 @@ class PatchswarmCallback:
         """Publish the weights that training starts from, and wait for the version."""
         if model is None:
             return control
+        if state.is_world_process_zero:
+            log_metrics_of(self.publisher)
+        declare(self.publisher, self._engine_settings, self._settings_of(args) if self._settings_of else {})
         self.publisher.use_base_of(model)
         saves = self._every_steps is None  # saved checkpoints are not held to the previous layout
         if saves and collective.world_size() > 1 and hasattr(model, "_fsdp_wrapped_module"):
@@ -113,7 +131,7 @@ class PatchswarmCallback:
                 blocking=self._blocking or saves,
                 layout_change=saves or self._layout_change,
             )
-            self.version = self.publisher.flush()
+            self.version, self._step = self.publisher.flush(), state.global_step
         except DaemonError as error:
             if not saves:
                 raise
@@ -127,6 +145,7 @@ class PatchswarmCallback:
         del args
         if self._every_steps is not None and state.global_step % self._every_steps == 0:
             self._publish_model(model, processing_class, state, blocking=self._blocking)
+            self._step = state.global_step
         return control
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
@@ -140,11 +159,13 @@ class PatchswarmCallback:
 
         if self._every_steps is None:
             self._on_head(state, publish)
+            self._step = state.global_step
         return control
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         """Wait for a background publish."""
         del args
+        self._step = None  # the trainer may have loaded its best checkpoint
         if not self._blocking and self._every_steps is None:
             self._on_head(state, self.publisher.flush)
         elif not self._blocking:
@@ -180,11 +201,13 @@ class PatchswarmCallback:
             return None
 
         self._on_head(state, publish)
+        self._step = state.global_step
 
     def _on_head(self, state: Any, publish: Callable[[], int | None]) -> None:
         """Let one rank on the head publish files. The others wait for it outside the training group."""
         if collective.world_size() > 1 or state.is_world_process_zero:
-            version = collective.on_head(self.publisher, publish)
+            with self.publisher.metrics.publishing():
+                version = on_head(self.publisher, publish)
             if version is not None:
                 self.version = version
 

@@ -25,25 +25,28 @@ from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import patience_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
-from .host_settings import Expected
+from .host_settings import Choice
 from .patching import replaced
 from .trl import PatchswarmCallback
+from .trl_requirements import check_adapter, check_candidates, check_overridden, engine_settings_of
+from .trl_rollout import TOKENS
 
 _OVERRIDDEN: Final = {
     upstream.AsyncGRPOTrainer: "_init_lora_sync _sync_weight _inner_training_loop _rollout_loop_kwargs",
     upstream.AsyncRolloutLoop: "_run_loops _check_sampling_replay _init_kv_cap _control_loop _post _score_group",
 }
-"""Private names of TRL. If one were renamed, its override would silently stop applying."""
 _POLL_S: Final = 0.1
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass
 class _Fleet:
     """What the rollout process needs to know."""
 
     endpoint: Endpoint
     max_lag: int
     served_model: str | None
+    is_bound: bool = False
+    """Whether the gateways enforce the settings that TRL would check on one host."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -84,6 +87,8 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
 
     async def _check_sampling_replay(self) -> None:
         """Ask with the gateways' token, which must not reach other users of `self.session`."""
+        if self._fleet.is_bound:  # the host that answers may be about to restart with the right settings
+            return
         check = super()._check_sampling_replay
 
         async def ask(url: str) -> None:
@@ -125,6 +130,8 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
             return fields | {"weight_version": {"min_version": low}}  # a maximum would make updates drain the request
 
         answer = await self._connection.generate(path, body, dict[str, Any], episode.session_id)
+        if path == TOKENS and self.sampling_replay:
+            check_candidates(answer.body["choices"][0], answer.gateway)
         # A new head may skip numbers, which the trainer learns only when its publish returns.
         deadline_s = time.monotonic() + self.config.vllm_server_timeout
         while answer.end > self.model_version and time.monotonic() < deadline_s:  # noqa: ASYNC110 - another process
@@ -152,6 +159,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
+        engine_settings: True binds the hosts to the trainer's engine settings, which are otherwise advisory. A mapping
+            also adds to them or overrides them, and False declares none.
 
     Raises:
         BadInputError: A setting cannot work on a fleet, or this release of TRL is not supported.
@@ -172,11 +181,13 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         served_model: str | None = None,
         token: str | None = None,
         ca_file: str | os.PathLike[str] | None = None,
+        engine_settings: Choice = None,
         **kwargs: Any,
     ) -> None:
         _check_settings(self.loop_cls, args, max_lag, kwargs.get("callbacks") or ())
-        options = {"dtype": "auto", **(publish_options or {})}
+        options: dict[str, Any] = {"dtype": "auto", "engine_settings": engine_settings, **(publish_options or {})}
         self._publish = PatchswarmCallback(stream, every_steps=args.weight_sync_steps, **options)
+        self._publish._settings_of = partial(engine_settings_of, sampling_mask=args.top_k > 0)  # noqa: SLF001
         self.publisher = self._publish.publisher
         self._blocking = options.get("blocking", True)
         self._has_published = False
@@ -190,18 +201,15 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         with replaced(upstream, "WeightTransferClient", lambda **_: None):  # its constructor requires vLLM
             super().__init__(model, reward_funcs, args, *more, **kwargs)
 
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """Log as TRL does, with the lag of the samples that it has taken since the last call."""
+        if self.model.training and self.accelerator.is_main_process:
+            lags, version = self._metrics["train"].get("sample/staleness_mean", ()), self.model_version
+            self.publisher.metrics.add_samples([version - int(lag) for lag in lags], version)
+        super().log(*args, **kwargs)
+
     def _init_lora_sync(self, model: Any) -> bool:
-        """A PEFT model publishes its adapter, so vLLM must be able to serve that."""
-        if not self._fleet.served_model:
-            raise BadInputError(
-                "a PEFT model publishes its adapter, which requests must name",
-                remedy="pass served_model=NAME, and start the gateways with --lora NAME=STREAM",
-            )
-        try:
-            upstream.validate_lora_for_vllm_sync(model)
-        except ValueError as error:
-            reason = str(error).partition(". ")[0]  # TRL's advice to sync merged weights does not apply
-            raise BadInputError(reason, remedy="use a plain LoRA adapter, or train the full weights") from None
+        check_adapter(model, self._fleet.served_model)
         return True
 
     def _sync_weight(self) -> None:
@@ -231,13 +239,14 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         async def wait_ready() -> None:
             async with self._fleet.endpoint.connect() as connection:
                 await connection.wait_ready()
-            dtype = "bfloat16" if self.args.bf16 else "float16" if self.args.fp16 else None
-            await Expected(dtype=dtype).check(self._fleet.endpoint)  # TRL's own weight transfer would check this
 
         first = self.publisher.flush()
         assert first is not None
         self._set_version(first)
-        run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang
+        if declared := self.publisher.declaration:
+            self._fleet.is_bound = declared.binding and declared.settings.logprobs_mode == "processed_logprobs"
+        with self.publisher.metrics.waiting():
+            run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang
         # From now on, a request may need a version whose publish waits for the head.
         self._fleet.endpoint.timeout_s += patience_of(self.publisher).limit_s
 
@@ -280,9 +289,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
 
 
 def _check_settings(loop_cls: type, args: Any, max_lag: int, callbacks: Any) -> None:
-    missing = [name for owner, names in _OVERRIDDEN.items() for name in names.split() if not hasattr(owner, name)]
-    if missing:
-        raise BadInputError(f"this release of TRL has no {', '.join(missing)}", remedy="use TRL 1.20")
+    check_overridden(_OVERRIDDEN)
     if not issubclass(loop_cls, FleetRolloutLoop):
         raise BadInputError(f"loop_cls={loop_cls.__name__} would not label samples", remedy="subclass FleetRolloutLoop")
     if args is None or args.token_budget is None:

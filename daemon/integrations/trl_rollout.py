@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import os
 import secrets
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol
@@ -18,57 +20,144 @@ from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
-from .host_settings import Expected
 from .patching import replaced
 from .settings import global_rank
+from .trl_logging import add_samples, on_head
+from .trl_requirements import check_candidates, engine_settings_of
 
 __all__ = ["FleetRollout", "RolloutError"]
 
+COMPLETIONS: Final = "/v1/completions"
+TOKENS: Final = "/inference/v1/generate"
 _TOOL_METHODS: Final = ("_tokenize_prompts", "_tool_call_loop", "_generate_single_turn")
 
 
 class _Callback(Protocol):
     _awaits_copy: bool
+    _settings_of: Callable[[Any], dict[str, Any]] | None
 
     @property
     def publisher(self) -> Publisher: ...
 
 
-class _Logprobs(msgspec.Struct):
-    token_logprobs: list[float]
-
-
-class _Choice(msgspec.Struct):
-    token_ids: list[int]
-    logprobs: _Logprobs
-
-
 class _Completion(msgspec.Struct):
-    choices: tuple[_Choice]
+    choices: tuple[dict[str, Any]]
+
+    def __post_init__(self) -> None:
+        (choice,) = self.choices
+        logprobs, ids = choice.get("logprobs") or {}, choice.get("token_ids")
+        if ids is None or len(logprobs.get("token_logprobs") or logprobs.get("content") or ()) != len(ids):
+            raise ValueError("the response lacks token IDs, or a logprob for each")
 
 
 @dataclass
 class _Episode:
     """One rollout. `max_length` limits the prompt and all turns together."""
 
-    max_length: int
+    max_length: float
     session_id: str
+    index_in_group: int
     turns: list[Turn] = field(default_factory=list)
     is_full: bool = False
 
 
-@dataclass(frozen=True)
-class _Batch:
-    """What all turns of a batch share: the request's fields, and the accepted versions."""
+@dataclass
+class Batch:
+    """One rank's rollouts of a generation batch, from the versions `low` to `high`."""
 
-    body: dict[str, Any]
+    trainer: Any
+    publisher: Publisher
+    endpoint: Endpoint
+    model: str | None
+    concurrency: int
     low: int
     high: int
-    episodes: list[_Episode]
+    completions: list[Any] = field(default_factory=list)
+    """Each episode's messages, which TRL's tool loop extends."""
+    _episodes: list[_Episode] = field(default_factory=list)
+
+    def sample(self, path: str, sampling: dict[str, Any], prompt_ids: list[list[int]]) -> list[dict[str, Any]]:
+        """Return vLLM's choice for each prompt. The first call begins the episodes, and later ones continue them."""
+        episodes = self._waiting() if self._episodes else self._begin(prompt_ids)
+        slots = asyncio.Semaphore(self.concurrency)
+
+        async def one(connection: Connection, episode: _Episode, ids: list[int]) -> dict[str, Any]:
+            async with slots:
+                return await self._take_turn(connection, path, sampling, episode, ids)
+
+        async def generate() -> list[dict[str, Any]]:
+            async with self.endpoint.connect() as connection, asyncio.TaskGroup() as group:
+                tasks = [group.create_task(one(connection, *each)) for each in zip(episodes, prompt_ids, strict=True)]
+            return [task.result() for task in tasks]
+
+        try:
+            return run_blocking(generate())
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def labels(self) -> dict[str, list[Any]]:
+        """Return the columns for reward functions."""
+        return columns([episode.turns for episode in self._episodes])
+
+    def record_lag(self) -> None:
+        """Count a finished training batch in the metrics. All ranks must call it."""
+        if _is_training(self.trainer):
+            add_samples(self.publisher, self.labels()["weight_version"], self.high)
+
+    def wait_for_ranks(self) -> None:
+        """Give the other ranks the time that the training group would, and that of an outage."""
+        timeout_s = getattr(self.trainer.args, "ddp_timeout", self.endpoint.timeout_s)
+        collective.wait_for_ranks(timeout_s + self.endpoint.outage.limit_s)
+
+    def _begin(self, prompt_ids: list[list[int]]) -> list[_Episode]:
+        trainer = self.trainer
+        group = getattr(trainer, "num_generations" if _is_training(trainer) else "num_generations_eval", 1)
+        room, has_tools = trainer.args.max_completion_length or math.inf, getattr(trainer, "tools", None)
+        self._episodes = [
+            _Episode(len(ids) + room, uuid.uuid4().hex if has_tools else "", row % group)
+            for row, ids in enumerate(prompt_ids, global_rank() * len(prompt_ids))  # a group can span ranks
+        ]
+        return self._episodes
+
+    def _waiting(self) -> list[_Episode]:
+        """TRL does not say which episodes go on: they are those whose last message is an unanswered tool result."""
+        waiting = []
+        for episode, messages in zip(self._episodes, self.completions, strict=True):
+            if messages[-1]["role"] == "tool" and not episode.is_full:
+                _check_text(messages)
+                waiting.append(episode)
+        return waiting
+
+    async def _take_turn(
+        self, connection: Connection, path: str, sampling: dict[str, Any], episode: _Episode, ids: list[int]
+    ) -> dict[str, Any]:
+        sampling = sampling | {"n": 1}
+        if sampling.get("seed") in {None, -1}:  # engines seed alike, so the hosts would repeat each other's samples
+            sampling["seed"] = secrets.randbits(63)
+        elif not episode.turns:  # as vLLM seeds the n samples of TRL's one request for a group
+            sampling["seed"] += episode.index_in_group
+        if episode.turns:  # TRL would cut off what exceeds the room
+            if (room := episode.max_length - len(ids)) <= 0:
+                episode.is_full = True
+                empty: dict[str, Any] = {"token_logprobs": [], "content": []}
+                return {"prompt_token_ids": ids, "token_ids": [], "logprobs": empty, "sampling_mask": []}
+            sampling |= {name: min(sampling[name], room) for name in ("max_tokens", "min_tokens") if sampling.get(name)}
+        body: dict[str, Any] = {"weight_version": {"min_version": self.low, "max_version": self.high}}
+        body |= {"token_ids": ids, "sampling_params": sampling} if path == TOKENS else sampling | {"prompt": ids}
+        body |= {"model": self.model} if self.model else {}
+        answer = await connection.generate(path, lambda: body, _Completion, episode.session_id)
+        (choice,) = answer.body.choices
+        if path == TOKENS:
+            check_candidates(choice, answer.gateway)
+        episode.turns.append(answer.turn(len(choice["token_ids"]), self.low, self.high))
+        return choice
 
 
 class FleetRollout:
     """A `rollout_func` for GRPOTrainer that samples from vLLM's /v1/completions. Text only.
+
+    GRPOTrainer treats these samples as its own model's, and applies no importance-sampling correction.
+    FleetGRPOTrainer does.
 
     With `tools` or an `environment_factory`, TRL runs the tools and masks their output, and every turn comes from the
     fleet. Reward functions also get the columns `weight_version` (the oldest of any token), `weight_version_end` (the
@@ -107,6 +196,7 @@ class FleetRollout:
         self.waited_s = 0.0
         self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s).checked()
         self._callback = callback
+        callback._settings_of = engine_settings_of  # noqa: SLF001
         if not max_lag:  # with a lag, the next step's version replaces one that is lost
             callback._awaits_copy = True  # noqa: SLF001
         self._max_lag = max_lag
@@ -115,7 +205,7 @@ class FleetRollout:
         self._concurrency = concurrency
         self._timeout_s = timeout_s
         self._first_version: int | None = None
-        self._has_checked = False
+        self._has_warned = False
 
     def __call__(self, prompts: list[Any], trainer: Any) -> dict[str, list[Any]]:
         """Return one completion per prompt; TRL's sampler has already repeated each prompt `num_generations` times.
@@ -123,39 +213,32 @@ class FleetRollout:
         Raises RolloutError, BarrierTimeoutError or BadInputError.
         """
         if trainer.args.use_vllm:
-            raise BadInputError("with use_vllm, TRL generates by itself: turn it off to use FleetRollout")
+            raise BadInputError("with use_vllm, TRL generates by itself: turn it off, or use FleetGRPOTrainer")
         has_tools = bool(getattr(trainer, "tools", None))
         if has_tools and not all(hasattr(type(trainer), name) for name in _TOOL_METHODS):
-            raise BadInputError("FleetRollout does not know this trainer's tool loop", remedy="use TRL 1.20")
-        for prompt in prompts:
-            _check_text(prompt)
-        if has_tools:  # each environment has its own tools in the prompt
-            prompt_ids = trainer._tokenize_prompts(prompts)[0]  # noqa: SLF001
-        else:
-            prompt_ids = [_tokenize(prompt, trainer) for prompt in prompts]
-        start_s = time.monotonic()
-        # Only the rank on the head knows the versions of saved checkpoints.
-        low, high = collective.on_head(self._callback.publisher, self._wait_for_hosts)
-        self.waited_s = time.monotonic() - start_s
-        body = _sampling(trainer) | {"weight_version": {"min_version": low, "max_version": high}}
-        body |= {"model": self._model} if self._model else {}
-        episodes = [
-            _Episode(len(ids) + (body["max_tokens"] or 0), uuid.uuid4().hex if has_tools else "") for ids in prompt_ids
-        ]
-        batch = _Batch(body, low, high, episodes)
-        completion_ids, logprobs = run_blocking(self._generate(batch, episodes, prompt_ids))
-        if not self._has_checked and global_rank() == 0:
-            self._has_checked = True
-            run_blocking(Expected(fp32_head=getattr(trainer.args, "cast_lm_head_to_fp32", False)).check(self._endpoint))
-        self._wait_for_ranks(trainer)
-        labels = columns([episode.turns for episode in episodes])
+            raise BadInputError("FleetRollout does not know this trainer's tool loop", remedy="use TRL 1.21")
+        batch = self._begin(prompts, trainer)
+        prompt_ids = _tokenize(prompts, trainer)
+        completion_ids, logprobs = _complete(batch, prompt_ids)
+        if not self._has_warned and global_rank() == 0:
+            self._has_warned = True
+            _warn_of_loss(trainer.args)
+        batch.wait_for_ranks()
+        labels = batch.labels()
         if has_tools:
-            trainer._tool_call_loop = partial(self._tool_call_loop, trainer, batch, labels)  # noqa: SLF001
+            trainer._tool_call_loop = partial(_tool_call_loop, trainer, batch, labels)  # noqa: SLF001
+        else:
+            batch.record_lag()
         return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs, **labels}
 
-    def _wait_for_ranks(self, trainer: Any) -> None:
-        """Give the other ranks the time that the training group would, and that of an outage."""
-        collective.wait_for_ranks(getattr(trainer.args, "ddp_timeout", self._timeout_s) + self._endpoint.outage.limit_s)
+    def _begin(self, prompts: list[Any], trainer: Any) -> Batch:
+        for prompt in prompts:
+            _check_text(prompt)
+        publisher, start_s = self._callback.publisher, time.monotonic()
+        with publisher.metrics.waiting():  # only the rank on the head knows the versions of saved checkpoints
+            low, high = on_head(publisher, self._wait_for_hosts)
+        self.waited_s = time.monotonic() - start_s
+        return Batch(trainer, publisher, self._endpoint, self._model, self._concurrency, low, high)
 
     def _wait_for_hosts(self) -> tuple[int, int]:
         """Return the accepted range of versions once enough hosts serve one of them."""
@@ -170,67 +253,57 @@ class FleetRollout:
             publisher.wait_fleet(oldest, hosts=self._hosts, timeout_s=self._timeout_s)
         return oldest, latest
 
-    def _tool_call_loop(self, trainer: Any, batch: _Batch, labels: dict[str, list[Any]], *arguments: Any) -> Any:
-        """Run TRL's tool loop once. It has no hook, and would generate the later turns with the trainer's own model."""
-        del trainer._tool_call_loop  # noqa: SLF001
-        completions = arguments[3]
 
-        def next_turn(prompt_ids: list[list[int]], *_: Any, **__: Any) -> tuple[Any, Any, None]:
-            # TRL does not say which episodes go on: they are those whose last message is an unanswered tool result.
-            waiting = []
-            for episode, messages in zip(batch.episodes, completions, strict=True):
-                if messages[-1]["role"] == "tool" and not episode.is_full:
-                    _check_text(messages)
-                    waiting.append(episode)
-            return *run_blocking(self._generate(batch, waiting, prompt_ids)), None
-
-        with replaced(trainer, "_generate_single_turn", next_turn):
-            result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
-        self._wait_for_ranks(trainer)
-        for name, values in columns([episode.turns for episode in batch.episodes]).items():
-            labels[name][:] = values  # TRL hands these lists to the reward functions later
-        return result
-
-    async def _generate(
-        self, batch: _Batch, episodes: Sequence[_Episode], prompt_ids: Sequence[list[int]]
-    ) -> tuple[list[list[int]], list[list[float]]]:
-        """Return the tokens and log-probabilities of each episode's next turn."""
-        slots = asyncio.Semaphore(self._concurrency)
-
-        async def one(episode: _Episode, ids: list[int]) -> _Choice:
-            async with slots:
-                return await _take_turn(connection, batch, episode, ids)
-
-        try:
-            async with self._endpoint.connect() as connection, asyncio.TaskGroup() as group:
-                tasks = [group.create_task(one(*each)) for each in zip(episodes, prompt_ids, strict=True)]
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-        return [task.result().token_ids for task in tasks], [task.result().logprobs.token_logprobs for task in tasks]
+def _tool_call_loop(trainer: Any, batch: Batch, labels: dict[str, list[Any]], *arguments: Any) -> Any:
+    """Run TRL's tool loop once. It has no hook, and would generate the later turns with the trainer's own model."""
+    del trainer._tool_call_loop  # noqa: SLF001
+    batch.completions = arguments[3]
+    with replaced(trainer, "_generate_single_turn", lambda ids, *_, **__: (*_complete(batch, ids), None)):
+        result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
+    batch.wait_for_ranks()
+    batch.record_lag()
+    for name, values in batch.labels().items():
+        labels[name][:] = values  # TRL hands these lists to the reward functions later
+    return result
 
 
-async def _take_turn(connection: Connection, batch: _Batch, episode: _Episode, prompt_ids: list[int]) -> _Choice:
-    # Engines seed their samplers alike, so without a seed the hosts would repeat each other's samples.
-    body = {"seed": secrets.randbits(63), **batch.body, "prompt": prompt_ids}
-    if body["max_tokens"] is not None:
-        body["max_tokens"] = episode.max_length - len(prompt_ids)
-        if body["max_tokens"] <= 0:
-            episode.is_full = True
-            return _Choice([], _Logprobs([]))
-    answer = await connection.generate("/v1/completions", lambda: body, _Completion, episode.session_id)
-    (choice,) = answer.body.choices
-    episode.turns.append(answer.turn(len(choice.token_ids), batch.low, batch.high))
-    return choice
+def _complete(batch: Batch, prompt_ids: list[list[int]]) -> tuple[list[list[int]], list[list[float]]]:
+    choices = batch.sample(COMPLETIONS, _sampling(batch.trainer), prompt_ids)
+    return [each["token_ids"] for each in choices], [each["logprobs"]["token_logprobs"] for each in choices]
+
+
+def _is_training(trainer: Any) -> bool:
+    return not hasattr(trainer, "model") or bool(trainer.model.training)
+
+
+def _warn_of_loss(args: Any) -> None:
+    ignored = {
+        "vllm_importance_sampling_correction": "applies no importance-sampling correction, logs no sampling/ metrics",
+        "vllm_structured_outputs_regex": "ignores vllm_structured_outputs_regex",
+    }
+    if effects := [effect for name, effect in ignored.items() if getattr(args, name, None)]:
+        logging.getLogger("patchswarm").warning(
+            "with FleetRollout, GRPOTrainer %s, and so learns differently than with its own vLLM: "
+            "replace GRPOTrainer by patchswarm.integrations.trl_grpo.FleetGRPOTrainer",
+            ", ".join(effects),
+        )
 
 
 def _check_text(prompt: Any) -> None:
     messages = [] if isinstance(prompt, str) else prompt
     parts = [part for message in messages if isinstance(message.get("content"), list) for part in message["content"]]
     if any(isinstance(part, dict) and part.get("type", "text") != "text" for part in parts):
-        raise BadInputError("FleetRollout takes text only: remove images and audio from prompts and tool results")
+        raise BadInputError("TRL on a fleet takes text only: remove images and audio from prompts and tool results")
 
 
-def _tokenize(prompt: Any, trainer: Any) -> list[int]:
+def _tokenize(prompts: list[Any], trainer: Any) -> list[list[int]]:
+    if hasattr(trainer, "_tokenize_prompts"):
+        return [list(ids) for ids in trainer._tokenize_prompts(prompts)[0]]  # noqa: SLF001
+    return [_tokenize_plainly(prompt, trainer) for prompt in prompts]
+
+
+def _tokenize_plainly(prompt: Any, trainer: Any) -> list[int]:
+    """Tokenize for a trainer that has no method for it."""
     tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     if isinstance(prompt, str):
         return list(tokenizer(text=prompt)["input_ids"])
@@ -242,6 +315,7 @@ def _tokenize(prompt: Any, trainer: Any) -> list[int]:
 def _sampling(trainer: Any) -> dict[str, Any]:
     """Send every setting, so that the model's generation_config.json cannot change the sampled distribution."""
     args = trainer.args
+    suppressed = getattr(trainer, "generation_kwargs", {}).get("suppress_tokens")  # a processor's image tokens
     return {
         "max_tokens": args.max_completion_length,
         "temperature": args.temperature,
@@ -250,8 +324,8 @@ def _sampling(trainer: Any) -> dict[str, Any]:
         "min_p": args.min_p or 0.0,
         "repetition_penalty": args.repetition_penalty,
         "stop_token_ids": [each for each in getattr(trainer, "eos_token_ids", ()) if each is not None],
+        **({"logit_bias": dict.fromkeys(suppressed, -100)} if suppressed else {}),
         **(args.generation_kwargs or {}),
-        "n": 1,
         "logprobs": 0,
         "return_token_ids": True,
     }

@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 from datasets import Dataset
-from trl import GRPOConfig, GRPOTrainer
+from trl import GRPOConfig
 
-from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback
+from patchswarm.integrations.trl_grpo import FleetGRPOTrainer
 
 TOPICS = ["foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "trains", "winter"]
 
@@ -22,17 +22,16 @@ def alphabet_share(completions: list[Any], **_: Any) -> list[float]:
     return [len(set(each[0]["content"].lower()) & set(string.ascii_lowercase)) / 26 for each in completions]
 
 
-def make_trainer(model: str, stream: str, endpoint: str, steps: int = 100, output: str = "grpo") -> GRPOTrainer:
-    publish = PatchswarmCallback(stream, every_steps=1, dtype="auto")
+def make_trainer(model: str, stream: str, endpoint: str, steps: int = 100, output: str = "grpo") -> FleetGRPOTrainer:
     prompts = [[{"role": "user", "content": f"Write one sentence about {topic}."}] for topic in TOPICS]
     gpu = torch.cuda.is_available()
-    return GRPOTrainer(
+    return FleetGRPOTrainer(
         model=model,
         reward_funcs=alphabet_share,
         train_dataset=Dataset.from_dict({"prompt": prompts}),
-        callbacks=[publish],
-        rollout_func=FleetRollout(endpoint, publish),
+        stream=stream,
         args=GRPOConfig(
+            vllm_server_base_url=endpoint,
             output_dir=output,
             max_steps=steps,
             learning_rate=1e-6,

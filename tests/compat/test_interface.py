@@ -68,7 +68,7 @@ def breaks(path, names):
         if path.endswith(interface.NEED_AN_ENGINE) and importlib.util.find_spec(path):
             return
         module = importlib.import_module(path)
-        if path.endswith(".trl_async") and not importlib.util.find_spec("trl"):
+        if path.endswith((".trl_async", ".trl_grpo")) and not importlib.util.find_spec("trl"):
             return
     except ImportError as error:
         yield f"{path} does not import: {error}"

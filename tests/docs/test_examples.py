@@ -13,7 +13,10 @@ from .markdown import Page
 from .plan import EXAMPLES, Run, plan_of
 
 STUBS = {
-    "trl/__init__.py": "GRPOTrainer = AsyncGRPOConfig = None\n",
+    "trl/__init__.py": "GRPOConfig = AsyncGRPOConfig = None\n",
+    "trl/generation/vllm_client.py": "VLLMClient = object\n",
+    "trl/generation/vllm_generation.py": "VLLMGeneration = object\n",
+    "trl/trainer/grpo_trainer.py": "GRPOTrainer = object\n",
     "trl/trainer/async_grpo_trainer.py": "AsyncGRPOTrainer = AsyncRolloutLoop = object\n",
     "openrlhf/__init__.py": "",
     "openrlhf/cli/train_ppo_ray.py": "",

@@ -9,8 +9,6 @@ from typing import Any, Final
 
 import transformers
 
-from patchswarm.daemon.integrations.trl import PatchswarmCallback
-
 from .checks import Checks
 from .cluster import STREAM, Cluster
 
@@ -25,9 +23,8 @@ class Run(transformers.TrainerCallback):
         self.steps, self.failures = self._checks.steps, self._checks.failures
         make_trainer = runpy.run_path(str(EXAMPLE))["make_trainer"]
         self._trainer = trainer = make_trainer(str(model), STREAM, cluster.endpoint, steps, str(output))
-        callbacks = trainer.callback_handler.callbacks
-        self._publisher = next(each for each in callbacks if isinstance(each, PatchswarmCallback)).publisher
-        self._generate, trainer.rollout_func = trainer.rollout_func, self._rollout
+        self._publisher = trainer.publisher
+        self._generate, trainer._generate = trainer._generate, self._rollout  # noqa: SLF001
         for printer in (transformers.ProgressCallback, transformers.PrinterCallback):
             trainer.remove_callback(printer)
         trainer.add_callback(self)
@@ -47,15 +44,19 @@ class Run(transformers.TrainerCallback):
         """Wait until the step is served, and print it."""
         if "reward" not in details["logs"]:
             return
+        for name in ("sampling/sampling_logp_difference/mean", "patchswarm/patch_bytes", "patchswarm/sample_lag_max"):
+            if name not in details["logs"]:
+                self.failures.append(f"the trainer did not log {name}")
         self._publisher.flush()
         step, reward, last = self._trainer.state.global_step, details["logs"]["reward"], self._publisher.last
         assert last is not None
         self._checks.check_served(step, reward, last.version, last.changed_fraction, last.patch_bytes, self._stepped_s)
 
-    def _rollout(self, prompts: list[Any], trainer: Any) -> Any:
-        step = trainer.state.global_step + 1
+    def _rollout(self, prompts: list[Any]) -> Any:
+        step = self._trainer.state.global_step + 1
         with self._checks.generating(step):
-            batch = self._generate(prompts, trainer)
+            result = self._generate(prompts)
+        batch = self._trainer._batch.labels()  # noqa: SLF001
         columns = batch["weight_version"], batch["weight_version_end"], batch["gateway"]
         self._checks.check_rollouts(step, zip(*columns, strict=True))
-        return batch
+        return result

@@ -13,17 +13,16 @@ from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 import transformers
 from datasets import Dataset
-from trl import AsyncGRPOConfig, GRPOConfig, GRPOTrainer
+from trl import AsyncGRPOConfig, GRPOConfig
 
 from patchswarm import Publisher
-from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.trl_async import FleetAsyncGRPOTrainer
+from patchswarm.daemon.integrations.trl_grpo import FleetGRPOTrainer
 
 from . import tool_task
 from .checks import TIMEOUT_S, Checks
@@ -52,6 +51,7 @@ class _ToolRun(transformers.TrainerCallback):
         self._stepped_s = 0.0
         settings = {"output_dir": str(output), "max_steps": steps, "learning_rate": 1e-2, "num_generations": 4}
         settings |= {"use_cpu": True, "bf16": False, "max_tool_calling_iterations": 3}
+        settings |= {"vllm_server_base_url": cluster.endpoint}
         settings |= {"logging_steps": 1, "save_strategy": "no", "report_to": "none", "lr_scheduler_type": "constant"}
         policy = copy.deepcopy(self._reference)
         for name, parameter in policy.named_parameters():
@@ -131,13 +131,8 @@ class SyncRun(_ToolRun):
     """GRPOTrainer. Every turn must be on-policy, and every episode must stay on one host."""
 
     def _make_trainer(self, settings: dict[str, Any], **arguments: Any) -> Any:
-        publish = PatchswarmCallback(self._publisher, every_steps=1, dtype="auto")
-        return GRPOTrainer(
-            args=GRPOConfig(per_device_train_batch_size=8, max_completion_length=200, **settings),
-            callbacks=[publish],
-            rollout_func=FleetRollout(self._cluster.endpoint, publish),
-            **arguments,
-        )
+        config = GRPOConfig(per_device_train_batch_size=8, max_completion_length=200, **settings)
+        return FleetGRPOTrainer(args=config, stream=self._publisher, **arguments)
 
     def train(self) -> None:
         """Train, then check the episodes and the hosts."""
@@ -180,7 +175,6 @@ class AsyncRun(_ToolRun):
     def _make_trainer(self, settings: dict[str, Any], **arguments: Any) -> Any:
         self._frozen = contextlib.ExitStack()
         config = AsyncGRPOConfig(
-            vllm_server_base_url=self._cluster.endpoint,
             token_budget=640,
             max_completion_length=64,
             max_concurrent_rollouts=8,
@@ -189,24 +183,23 @@ class AsyncRun(_ToolRun):
         )
         with tool_task.without_cuda():
             return FleetAsyncGRPOTrainer(
-                args=config, stream=self._publisher, publish_options={"blocking": False}, **arguments
+                args=config,
+                stream=self._publisher,
+                publish_options={"blocking": False},
+                engine_settings=True,
+                **arguments,
             )
 
     def train(self) -> None:
         """Train, then check the samples that the trainer took from its queue, and the hosts."""
         trainer, taken = self._trainer, []
-        queue, start = trainer.rollout_queue, trainer.rollout_worker.start
-
-        def get(timeout: float) -> Any:
-            if not isinstance(sample := queue.get(timeout=timeout), int):
-                taken.append((trainer.state.global_step + 1, sample))
-            return sample
+        start = trainer.rollout_worker.start
 
         def start_on_both_hosts() -> None:
             self._checks.wait_for_hosts()
             start()
 
-        trainer.rollout_queue = SimpleNamespace(get=get, qsize=queue.qsize)
+        tool_task.observe_samples(trainer, lambda sample: taken.append((trainer.state.global_step + 1, sample)))
         trainer.rollout_worker.start = start_on_both_hosts
         with self._frozen:
             trainer.train()

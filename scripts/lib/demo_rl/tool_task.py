@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import random
+import sys
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import pairwise
 from pathlib import Path
@@ -94,6 +96,22 @@ def _example(rng: random.Random, calls: int) -> list[dict[str, Any]]:
     return [*messages, {"role": "assistant", "content": "".join(rng.choices(_LETTERS, k=8))}]
 
 
+def observe_samples(trainer: Any, observe: Callable[[Any], None]) -> None:
+    """Call `observe` with each sample when an AsyncGRPOTrainer keeps or drops it, which is not in the queue's order."""
+    make_loader = trainer.get_train_dataloader
+
+    def model_version() -> Any:
+        observe(sys._getframe(1).f_locals["sample"])  # noqa: SLF001
+        return trainer.model_version
+
+    def observed_loader() -> Any:
+        loader = make_loader()
+        trainer._rollout_dataset.model_version_fn = model_version  # noqa: SLF001
+        return loader
+
+    trainer.get_train_dataloader = observed_loader
+
+
 def without_cuda() -> AbstractContextManager[Any]:
     """Build an AsyncGRPOTrainer in this context to replace its FlashAttention kernel and its GPU name query."""
     return mock.patch.multiple(
@@ -104,7 +122,8 @@ def without_cuda() -> AbstractContextManager[Any]:
 def _tree_attention(_module: Any, query: Any, key: Any, value: Any, _mask: Any, **tree: Any) -> tuple[Any, None]:
     """Let each packed token attend to the earlier tokens on its path through the prefix tree."""
     visible = torch.zeros(query.shape[2], query.shape[2], dtype=torch.bool)
-    segments, paths = (pairwise(tree[f"tree_cu_seqlens_{side}"].tolist()) for side in "qk")
+    name = "tree_cu_chains" if "tree_cu_chains_q" in tree else "tree_cu_seqlens"  # TRL 1.21 and 1.20
+    segments, paths = (pairwise(tree[f"{name}_{side}"].tolist()) for side in "qk")
     for (start, stop), (first, last) in zip(segments, paths, strict=True):
         visible[start:stop, tree["tree_kv_index"][first:last]] = True
     output = torch.nn.functional.scaled_dot_product_attention(

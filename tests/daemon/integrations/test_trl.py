@@ -101,8 +101,29 @@ def test_the_documented_recipe_builds_a_trainer(grpo, base):
     page = (Path(__file__).parents[3] / "docs" / "frameworks" / "trl.md").read_text()
     names, plain = {}, grpo(PatchswarmCallback("qwen"), 1)
     exec(re.search(r"```python\n(from trl.*?)```", page, re.DOTALL)[1], names)
-    trainer = names["make_trainer"](str(base), reward, plain.train_dataset, plain.args)
-    assert isinstance(trainer.rollout_func, names["FleetRollout"])
+    trainer = names["make_trainer"](str(base), reward, plain.train_dataset, use_cpu=True, bf16=False)
+    assert (trainer.publisher.stream, trainer.use_vllm) == ("policy", True)
+
+
+def test_any_trainer_gives_the_metrics_to_its_reporters_at_its_logging_steps(head, base, tmp_path, monkeypatch):
+    transformers, seen = pytest.importorskip("transformers"), []
+
+    class Reporter(transformers.TrainerCallback):
+        def on_log(self, *_, logs, **__):
+            seen.append(dict(logs))
+
+    monkeypatch.setitem(transformers.integrations.INTEGRATION_TO_CALLBACK, "tensorboard", Reporter)
+    options = {"max_steps": 4, "logging_steps": 2, "use_cpu": True, "report_to": "tensorboard", "save_strategy": "no"}
+    trainer = transformers.Trainer(
+        load(base),
+        transformers.TrainingArguments(str(tmp_path / "out"), **options),
+        train_dataset=[{"input_ids": [1, 2], "labels": [1, 2]}],
+        callbacks=[PatchswarmCallback(every_steps=1, dtype="auto")],
+    )
+    trainer.train()
+    for logs in (seen, trainer.state.log_history):
+        assert [each.get("patchswarm/version") for each in logs] == [3, 5, None]
+        assert logs[1]["patchswarm/blocked_seconds"] > 0
 
 
 def begin(callback, model, *, first=True):

@@ -14,6 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 from aiohttp import web
 from daemon.single import until
@@ -24,8 +25,8 @@ from support.trainer_head import tensors_of
 from patchswarm import BadInputError, Publisher
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.integrations.endpoint import Answer
-from patchswarm.integrations import trl_async
-from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
+from patchswarm.integrations import trl_async, trl_grpo
+from patchswarm.integrations.trl import PatchswarmCallback, RolloutError
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks' own
 trl, datasets, torch = (pytest.importorskip(name) for name in ("trl", "datasets", "torch"))
@@ -58,12 +59,15 @@ class ToolCallingVllm(TokenVllm):
         ids = self.tokenizer.encode(text)[: body["max_tokens"]]
         top = [{f"token_id:{each}": self.weights} for each in ids]
         logprobs = {"token_logprobs": [self.weights] * len(ids), "top_logprobs": top}
-        return web.json_response({"choices": [{"token_ids": ids, "logprobs": logprobs}]})
+        logprobs["tokens"] = [f"token_id:{each}" for each in ids]
+        choice = {"prompt_token_ids": body["prompt"], "token_ids": ids, "logprobs": logprobs}
+        return web.json_response({"choices": [choice]})
 
     async def server_info(self, request):
         if request.query.get("config_format") != "json":
             return await super().server_info(request)
-        config = {"parallel_config": None, "model_config": {"logprobs_mode": "processed_logprobs"}}
+        model = {"logprobs_mode": "processed_logprobs", "generation_config": "vllm"}
+        config = {"parallel_config": None, "model_config": model}
         return web.json_response({"vllm_config": config})
 
 
@@ -156,27 +160,31 @@ async def test_grpo_runs_every_turn_on_one_host_with_its_true_version(fleet, mod
                 fleet.publisher.wait_fleet(3, hosts=2)
             return task.spell(n)
 
-    class Trainer(trl.GRPOTrainer):
+    class Trainer(trl_grpo.FleetGRPOTrainer):
         def _generate_and_score_completions(self, inputs):
             batches.append(super()._generate_and_score_completions(inputs))
             return dict(batches[-1])
 
-    publish = PatchswarmCallback(fleet.publisher, every_steps=1, dtype="auto")
     room = 2 * len(fleet.tokenizer.encode(CALL + RESULT))  # the second tool result fills the episode
     config = trl.GRPOConfig(
-        **settings(tmp_path, max_steps=3, per_device_train_batch_size=8, max_completion_length=room)
+        **settings(tmp_path, max_steps=3, logging_steps=1, per_device_train_batch_size=8, max_completion_length=room),
+        vllm_server_base_url=fleet.endpoint,
     )
     trainer = Trainer(
         str(model),
         partial(task.reward, journal=journal),
         config,
         prompts(0, 1, 2, 4),
-        callbacks=[publish, observer],
-        rollout_func=FleetRollout(fleet.endpoint, publish, max_lag=1, token=TOKEN),
+        callbacks=[observer],
+        stream=fleet.publisher,
+        max_lag=1,
+        token=TOKEN,
         environment_factory=Speller,
     )
     await asyncio.to_thread(trainer.train)
 
+    async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {TOKEN}"}) as session:
+        assert (await session.get(f"http://{fleet.endpoint}/v1/completions")).status == 405  # how TRL finds a route
     calls = task.read_journal(journal)
     for batch, episodes in zip(batches, calls, strict=True):
         assert sorted(len(each["fleet_turns"]) for each in episodes) == [1, 1, 2, 2, 2, 2, 2, 2]
@@ -195,7 +203,8 @@ async def test_grpo_runs_every_turn_on_one_host_with_its_true_version(fleet, mod
     requests = fleet.east.engine.generated + fleet.west.engine.generated
     assert len({each["seed"] for each in requests}) == len(requests)
     assert all(each["stop_token_ids"] == [fleet.tokenizer.eos_token_id] for each in requests)
-    assert not {"_tool_call_loop", "_generate_single_turn"} & vars(trainer).keys()
+    lags = [sum(step - each["weight_version"] for each in call) / 8 for step, call in enumerate(calls, 1)]
+    assert [log["patchswarm/sample_lag_mean"] for log in trainer.state.log_history[:3]] == lags
 
 
 class ThreadAsProcess(threading.Thread):
@@ -243,14 +252,8 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
     config = {"max_steps": 9, "max_staleness": 3, "max_concurrent_rollouts": 1, "temperature": 0.9}
     options = {"tools": [task.spell], "callbacks": [observer, Pace()], "max_lag": 3, "token": TOKEN}
     trainer = async_trainer(model, tmp_path, fleet.publisher, fleet.endpoint, config, **options)
-    queue, start = trainer.rollout_queue, trainer.rollout_worker.start
-
-    def get(**timeout):
-        if not isinstance(sample := queue.get(**timeout), int):
-            consumed.append((trainer.state.global_step + 1, sample))
-        return sample
-
-    trainer.rollout_queue = SimpleNamespace(get=get, qsize=queue.qsize)
+    start = trainer.rollout_worker.start
+    task.observe_samples(trainer, lambda sample: consumed.append((trainer.state.global_step + 1, sample)))
     trainer.rollout_worker._mp_ctx = SimpleNamespace(Process=ThreadAsProcess)
     trainer.rollout_worker.start = lambda: (fleet.wait_routed(), start())
     await asyncio.to_thread(trainer.train)
@@ -273,6 +276,9 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
     staleness, logs = [now - sample.model_version for now, sample in consumed], trainer.state.log_history
     assert sum(log.get("sample/dropped_stale_count", 0) for log in logs) == sum(each > 3 for each in staleness) > 0
     assert max(log.get("sample/staleness_max", 0) for log in logs) == max(each for each in staleness if each <= 3)
+    assert [log.get("patchswarm/sample_lag_max") for log in logs[:9]] == [
+        log.get("sample/staleness_max") for log in logs[:9]
+    ]
     # Once version 2 is too old, west gets no requests. An episode leaves its host only for that reason.
     assert {len(each["fleet_turns"]) for each in scored} == {2, 3}
     hosts = {(each["fleet_turns"][0]["gateway"], each["gateway"]) for each in scored}
@@ -347,6 +353,15 @@ def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, 
         trainer._check_published()
         oldest.append((trainer.rollout_worker.model_version, trainer.model_version - dataset.max_staleness))
     assert oldest == [(2, 0), (6, 1), (7, 2), (8, 6)]
+
+
+@pytest.mark.parametrize("choice", [None, True])
+def test_async_settings_bind_on_request_and_then_replace_trls_check(head, ready, model, tmp_path, choice):
+    config = {"top_k": 9, "score_centering": True, "num_sampler_logprobs": 30}
+    sync(trainer := async_trainer(model, tmp_path, None, config=config, engine_settings=choice), 0)
+    declared = trainer.publisher.declaration
+    assert (declared.settings.sampling_mask, declared.settings.max_logprobs) == (True, 30)
+    assert declared.binding == trainer.rollout_worker._loop_kwargs["fleet"].is_bound == bool(choice)
 
 
 def test_an_async_lora_run_publishes_its_adapter(head, ready, model, tmp_path):

@@ -1,4 +1,4 @@
-"""FleetRollout's handling of versions and failures. scripts/demo_rl runs it with real TRL and vLLM."""
+"""FleetRollout's handling of versions and failures. FleetGRPOTrainer shares it."""
 
 import asyncio
 from types import SimpleNamespace
@@ -7,11 +7,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from patchswarm import TrainerMetrics
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
 from patchswarm.daemon.integrations.trl import FleetRollout, RolloutError
 
 SAMPLING = {"temperature": 0.7, "top_p": 1.0, "top_k": 0, "min_p": None, "repetition_penalty": 1.0}
+NO_LOGPROBS = {"choices": [{"token_ids": [1]}], "weight_version_start": 5, "weight_version_end": 5}
 TRAINER = SimpleNamespace(
     processing_class=lambda text: {"input_ids": list(text.encode())},
     args=SimpleNamespace(use_vllm=False, max_completion_length=4, generation_kwargs=None, **SAMPLING),
@@ -29,9 +31,6 @@ async def fleet(monkeypatch):
     state = SimpleNamespace(latest=5, served=5, faults=[], requests=[], waits=[])
 
     async def complete(request):
-        if request.method == "GET":
-            model = {"logprobs_mode": "raw_logprobs", "dtype": "torch.bfloat16", "max_model_len": 100}
-            return web.json_response({"vllm_config": {"model_config": model}})
         body = await request.json()
         state.requests.append((request.path, request.headers.get("Authorization"), body["weight_version"]))
         if state.faults:
@@ -40,6 +39,7 @@ async def fleet(monkeypatch):
         return web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": state.served})
 
     publisher = SimpleNamespace(wait_fleet=lambda version, **_: state.waits.append(version), flush=lambda: state.latest)
+    publisher.metrics = TrainerMetrics()
     callback = SimpleNamespace(publisher=publisher)
     async with RawTestServer(complete) as server:
         state.rollout = lambda **options: FleetRollout(f"127.0.0.1:{server.port}/v1/", callback, **options)
@@ -52,15 +52,6 @@ async def test_completions_keep_their_order_through_retries(fleet):
     assert batch["completion_ids"] == [[98, 97], [98, 97], [99]]
     assert batch["weight_version"] == [5, 5, 5]
     assert fleet.requests == [("/v1/completions", "Bearer secret", {"min_version": 5, "max_version": 5})] * 5
-
-
-@pytest.mark.parametrize("fp32_head", [False, True])
-async def test_a_host_without_the_trainers_fp32_head_is_warned_of_once(fleet, caplog, monkeypatch, fp32_head):
-    monkeypatch.setattr(TRAINER.args, "cast_lm_head_to_fp32", fp32_head, raising=False)
-    rollout = fleet.rollout()
-    for _ in range(2):
-        await asyncio.to_thread(rollout, ["ab"], TRAINER)
-    assert caplog.text.count("head_dtype") == fp32_head
 
 
 async def test_an_aborted_completion_is_generated_again(fleet):
@@ -87,6 +78,7 @@ async def test_lag_never_reaches_back_into_an_earlier_run(fleet):
         ({"faults": [409]}, RolloutError, "HTTP 409"),  # without Retry-After: the version has passed
         ({"faults": [refusal(503, **{"X-Should-Retry": "false"})]}, RolloutError, "HTTP 503"),
         ({"faults": [200]}, RolloutError, "gateway.*vLLM"),
+        ({"faults": [web.json_response(NO_LOGPROBS)]}, RolloutError, "a logprob for each"),
         ({"served": 6}, RolloutError, "versions 5 to 6"),
         ({"latest": None}, BadInputError, "trainer's callbacks"),
     ],

@@ -76,13 +76,13 @@ publisher, part = Publisher("qwen", retry_s=0 if rank else 60), {f"half{rank}": 
 with mock.patch.object(_Publish, "_connect", side_effect=[UnavailableError("down")] * 3 + ["no tensor socket"]):
     assert publisher.publish_model(part) == 1
 
-choice = SimpleNamespace(token_ids=[rank], logprobs=SimpleNamespace(token_logprobs=[-1.0]))
+choice = {"token_ids": [rank], "logprobs": {"token_logprobs": [-1.0]}}
 endpoint.Connection.generate = mock.AsyncMock(return_value=endpoint.Answer(mock.Mock(choices=[choice]), 1, 1, "east"))
 args = mock.Mock(use_vllm=False, max_completion_length=4, generation_kwargs={}, ddp_timeout=60)
-args.cast_lm_head_to_fp32 = False
 trainer = SimpleNamespace(args=args, processing_class=lambda text: {"input_ids": [7]})
 rollout = trl.FleetRollout("127.0.0.1:1", trl.PatchswarmCallback(publisher), hosts=None)
 assert [rollout(["a"], trainer)["completion_ids"] for _ in range(2)] == [[[rank]]] * 2
+assert publisher.metrics.collect().get("patchswarm/samples") == (None if rank else 4)
 
 assert (patient := Publisher("qwen", retry_s=1800)).publish_model(part) == 2
 if rank:  # a leader that does not come is no outage

@@ -9,7 +9,6 @@ from typing import Any
 
 import transformers
 
-from patchswarm.daemon.integrations.trl import PatchswarmCallback
 from patchswarm.daemon.integrations.verl_backend.actor import metrics_of
 
 from ..cluster import STREAM
@@ -21,10 +20,8 @@ class _Reporter(transformers.TrainerCallback):  # type: ignore[misc]
     """Sends the same reports as verl's processes do."""
 
     def __init__(self, trainer: Any) -> None:
-        callbacks = trainer.callback_handler.callbacks
-        self._publisher = next(each for each in callbacks if isinstance(each, PatchswarmCallback)).publisher
-        self._generate, trainer.rollout_func = trainer.rollout_func, self._rollout
-        self._batch: dict[str, list[Any]] = {}
+        self._trainer, self._publisher = trainer, trainer.publisher
+        self._generate, trainer._generate = trainer._generate, self._rollout  # noqa: SLF001
         self._stepped_s = 0.0
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
@@ -37,7 +34,8 @@ class _Reporter(transformers.TrainerCallback):  # type: ignore[misc]
     def on_log(self, _: Any, state: Any, *__: Any, **details: Any) -> None:
         if "reward" in details["logs"]:
             names = "weight_version", "weight_version_end", "gateway"
-            for labels in zip(*(self._batch[name] for name in names), strict=True):
+            batch = self._trainer._batch.labels()  # noqa: SLF001
+            for labels in zip(*(batch[name] for name in names), strict=True):
                 report("on_rollout", reward=details["logs"]["reward"], **dict(zip(names, labels, strict=True)))
             self._report_update(state.global_step)
 
@@ -46,10 +44,9 @@ class _Reporter(transformers.TrainerCallback):  # type: ignore[misc]
         assert self._publisher.last is not None
         report("on_update", step=step, stepped_s=self._stepped_s, metrics=metrics_of(self._publisher.last))
 
-    def _rollout(self, prompts: list[Any], trainer: Any) -> Any:
+    def _rollout(self, prompts: list[Any]) -> Any:
         report("on_requests", count=len(prompts))
-        self._batch = self._generate(prompts, trainer)
-        return dict(self._batch)
+        return self._generate(prompts)
 
 
 def main(model: str, endpoint: str, steps: str, output: str) -> None:
