@@ -173,7 +173,7 @@ SHELL = {
 def plan_of(block):
     """What becomes of a shell or Python block. Fails when nobody has said so."""
     if block.language == "python":
-        assert block.page in {*WALKS, *EXAMPLES}, f"{block}: put the page into EXAMPLES in tests/docs/plan.py"
+        assert block.page in {*WALKS, *TALES, *EXAMPLES}, f"{block}: put the page into EXAMPLES in tests/docs/plan.py"
         return Run()
     found = [what for start, what in SHELL.get(block.page, {}).items() if block.text.startswith(start)]
     assert len(found) == 1, f"{block}: say in tests/docs/plan.py what becomes of {block.text.splitlines()[0]!r}"
