@@ -56,15 +56,20 @@ class Checks:
             self._victim.start()
         if step in {1, REJOIN_STEP}:
             self.wait_for_hosts()
+        with self.killing() if step == KILL_STEP else contextlib.nullcontext():
+            yield
+
+    @contextlib.contextmanager
+    def killing(self) -> Iterator[None]:
+        """Kill the last host once it has a request, or else when the context ends."""
         done = threading.Event()
         with ThreadPoolExecutor(1) as pool:
-            killing = pool.submit(self._kill_while_busy, done) if step == KILL_STEP else None
+            killing = pool.submit(self._kill_while_busy, done)
             try:
                 yield
             finally:
                 done.set()
-        if killing is not None:
-            killing.result()
+        killing.result()
 
     def wait_for_hosts(self) -> None:
         """Wait until both hosts serve the latest version, and the router reaches them."""
@@ -115,7 +120,10 @@ class Checks:
         """Compare every host's files and engine with the trainer's final weights."""
         if not any(step.changed_fraction for step in self.steps):
             self.failures.append("training changed no weight")
-        version = self.steps[-1].version
+        self.check_hosts(self.steps[-1].version, weights)
+
+    def check_hosts(self, version: int, weights: Mapping[str, torch.Tensor]) -> None:
+        """Every host's files and engine must have `weights` in BF16, as this version."""
         for host in self._cluster.hosts:
             with host.node.client.lease(STREAM, version) as lease:
                 held = {

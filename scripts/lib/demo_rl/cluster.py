@@ -118,15 +118,16 @@ def run_cluster(
     kind: str = "vllm",
     options: Sequence[str] = (),
     has_token: bool = True,
+    names: Sequence[str] = ("east", "west"),
 ) -> Iterator[Cluster]:
     """Run the processes for the duration of the context, with their homes and logs in `root`.
 
-    `kind` is the engine, and `options` are those of `serve` itself.
+    `kind` is the engine, and `options` are those of `serve` itself. `names` are the hosts' sites.
     """
     token, address = secrets.token_hex(16) if has_token else "", f"127.0.0.1:{free_port()}"
     with LocalFleet(root) as fleet, contextlib.ExitStack() as stack:
         head = fleet.add_head("trainer")
-        invite = head.invite("--uses", "2")
+        invite = head.invite("--uses", str(len(names)))
         hosts = [
             Host(
                 Node(root, name, name),
@@ -137,7 +138,7 @@ def run_cluster(
                 kind=kind,
                 options=options,
             )
-            for name in ("east", "west")
+            for name in names
         ]
         for host in hosts:
             stack.callback(host.kill)
