@@ -118,7 +118,7 @@ class Spelling:
             return None
         for key in reversed(self.path):
             word = {key: word}
-        return str(int(word)) if self.is_variable else word
+        return str(int(word)) if self.is_variable and isinstance(word, bool) else word
 
     def read(self, found: Any) -> Value | None:
         """Return our value for what the engine was given."""
@@ -204,7 +204,7 @@ SETTINGS: Final[Mapping[str, Setting]] = {
     "indexer_topk": Setting(None, Spelling("--enable-return-indexer-topk", False), Rule.AT_LEAST),
     "sampling_mask": Setting(Spelling("--return-sampling-mask", False), None, Rule.AT_LEAST),
     "deterministic": Setting(
-        Spelling("VLLM_BATCH_INVARIANT", False), Spelling("--enable-deterministic-inference", False), Rule.AT_LEAST
+        Spelling("VLLM_BATCH_INVARIANT", False), Spelling("--enable-deterministic-inference", False)
     ),
     "matmul_fallback": Setting(None, Spelling("SGLANG_BATCH_INVARIANT_OPS_ENABLE_MM_FALLBACK_VARIANT", False)),
     "deep_gemm": Setting(Spelling("VLLM_USE_DEEP_GEMM", True), Spelling("SGLANG_ENABLE_JIT_DEEPGEMM", True)),

@@ -18,6 +18,7 @@ from ..client.engine_settings import (
     Declaration,
     EngineSettings,
     canonical,
+    flag_of,
     overrides_in,
     parse,
     problem_with,
@@ -69,7 +70,7 @@ def declare(
         if value in (None, "auto") or (name, value) in (("max_model_len", 0), ("max_model_len", -1)):
             continue
         if problem_with(name, canonical(value)):
-            left.append(f"{name}={value}")
+            left.append(flag_of(engine, name, canonical(value)))
         else:
             found[name] = value
     found |= own.settings.given() | (chosen if isinstance(chosen, dict) else {})

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import math
 import os
 import re
 import secrets
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in
 from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, updatable_options
 from ..engines.vllm.releases import needed_options
@@ -66,6 +69,8 @@ class EngineCommand:
     placement: Placement = field(default_factory=Placement)
     start_limit_s: int = 0
     """Replaces the engine's own limit on a start, unless it is 0."""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """The declared settings that the engine takes from its environment."""
 
     @classmethod
     def of(
@@ -101,6 +106,59 @@ class EngineCommand:
             added += [each for each in needed_options(self._support.release) if f"no-{each[2:]}" not in given]
         return replace(self, arguments=(*self.arguments, *added), start_limit_s=limit_s)
 
+    @cached_property
+    def fixed(self) -> frozenset[str]:
+        """The engine settings that the user's arguments or environment decide."""
+        overrides = self._overrides
+
+        def is_fixed(spelling: Spelling) -> bool:
+            if spelling.is_variable:
+                return spelling.name in os.environ
+            if spelling.path:
+                return overrides is None or spelling.path[0] in overrides_in(self._dotted or overrides)
+            return any(_abbreviates(name.removeprefix("no-"), spelling.name) for name in self._given)
+
+        return frozenset(name for name, row in SETTINGS.items() if (each := row.on(self.kind)) and is_fixed(each))
+
+    def declaring(self, settings: Mapping[str, Value]) -> EngineCommand:
+        """Return the command with those of these settings that are not `fixed`."""
+        options, variables, entries = [], {}, dict[str, Any]()
+        for name, value in settings.items():
+            spelling = SETTINGS[name].on(self.kind)
+            if spelling is None or name in self.fixed or (written := spelling.written(value)) is None:
+                continue
+            if spelling.is_variable:
+                variables[spelling.name] = written
+            elif spelling.path:
+                key = spelling.path[0]
+                entries[key] = entries[key] | written[key] if key in entries else written[key]
+            else:
+                options += option_words(spelling.name, written)
+        if self._dotted:  # vLLM then ignores the plain option
+            last = [f"{OVERRIDES[self.kind]}.{key}={json.dumps(value)}" for key, value in entries.items()]
+        else:
+            last = option_words(OVERRIDES[self.kind], entries | (self._overrides or {})) if entries else []
+        # The user's options follow ours, so they also win in a spelling that is not known here.
+        return replace(self, arguments=(*options, *self.arguments, *last), variables=variables)
+
+    @cached_property
+    def _given(self) -> dict[str, list[str]]:
+        return _options(self.arguments)
+
+    @cached_property
+    def _overrides(self) -> dict[str, Any] | None:
+        """The user's overrides of config.json. None if they are not JSON, as in a --config file."""
+        texts = ["".join(values) for name, values in self._given.items() if _abbreviates(name, OVERRIDES[self.kind])]
+        with contextlib.suppress(ValueError, TypeError):
+            return dict(json.loads(texts[-1])) if texts else {}
+        return None
+
+    @cached_property
+    def _dotted(self) -> dict[str, None]:
+        """The keys that the user overrides in the form --hf-overrides.KEY VALUE."""
+        names = (name.split(".") for name in self._given if "." in name)
+        return {key.replace("-", "_"): None for name, key, *_ in names if _abbreviates(name, OVERRIDES[self.kind])}
+
     @property
     def keys(self) -> tuple[str, ...]:
         """The keys for the gateway's own calls. vLLM has no admin key; only loopback protects its routes."""
@@ -134,8 +192,13 @@ class EngineCommand:
         defaults = {_START_LIMIT[self.kind]: str(self.start_limit_s)} if self.start_limit_s else {}
         if self.kind == "sglang":  # its /health would cache a token without a version key
             defaults["SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION"] = "0"
+            defaults["SGLANG_EXPOSE_OWN_ENV_VARS"] = "1"  # the gateway compares some with the declared settings
             defaults |= UPDATABLE
-        return defaults | child_environment() | added
+        return defaults | dict(self.variables) | child_environment() | added
+
+
+def _abbreviates(name: str, option: str) -> bool:
+    return len(name) > 1 and option.startswith(f"--{name}")
 
 
 def _find(kind: str, prefix: Path | None) -> Path:

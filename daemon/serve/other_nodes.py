@@ -34,6 +34,13 @@ class OtherNodes:
 
     served = ""
     """The manifest that the engine served last. Nodes may delete their copies of other versions."""
+    engine_settings = ""
+    """The encoded declaration of the settings that every node adds at the next start."""
+
+    @property
+    def fixed(self) -> frozenset[str]:
+        """The engine settings that another node would not add. No node adds them then, or the ranks would differ."""
+        return frozenset()
 
     def awaited(self, version: Order) -> tuple[str, bool] | None:
         """Return a status line about a node that is absent or lacks this version, or None if all are ready.

@@ -8,6 +8,7 @@ from support.checkpoints import files_of
 from support.released import RELEASES, released_command
 from support.socket_ranks import Ranks, lose_step, save_step, steps
 
+from patchswarm import Declaration
 from patchswarm.protocol.sharding.records import Mode
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
@@ -41,7 +42,10 @@ def test_released_hosts_follow_a_head_without_a_rank(root, tmp_path):
                     assert (lease.path / "weights").read_bytes() == data
         lose_step(fleet.nodes["c"], fleet.nodes["b"], next(weights))
         save_step(tmp_path, next(weights))
-        result = fleet.nodes["c"].client.publish(tmp_path, stream="s", allow_incomplete=True)
+        result = fleet.nodes["c"].client.publish(
+            tmp_path, stream="s", allow_incomplete=True, engine_settings={"fp32_head": True}
+        )
+        assert Declaration.decode(head.client.versions("s")[0].engine_settings).settings.fp32_head
         assert result.ratio > 10
         for host in hosts:
             assert host.client.wait("s", result.version, WAIT_S), host.log.read_text()

@@ -23,6 +23,7 @@ import structlog
 from aiohttp import web
 
 from ...client.aio_client import AsyncClient, AsyncLease
+from ...client.engine_settings import SETTINGS
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...config.units import format_address, format_duration
@@ -251,6 +252,12 @@ class Leader(OtherNodes):
         """Whether no member is absent."""
         return not any(seat.absence for seat in self.seats)
 
+    @property
+    def fixed(self) -> frozenset[str]:
+        """The engine settings that some member would not add."""
+        reported = (seat.report.fixed for seat in self.seats if seat.report)
+        return frozenset(name for each in reported for name in (SETTINGS if each is None else each))
+
     def common_files(self, own: int) -> int | None:
         """Return the newest version that any node's files have, since files cannot be rebuilt backwards.
 
@@ -319,7 +326,12 @@ class Leader(OtherNodes):
         """Order the members to start, and at the end to stop. All nodes stop at the same time."""
         try:
             async with own as process:
-                self._order = Order(start=uuid.uuid4().hex, version=lease.version, manifest=lease.info.manifest)
+                self._order = Order(
+                    start=uuid.uuid4().hex,
+                    version=lease.version,
+                    manifest=lease.info.manifest,
+                    engine_settings=self.engine_settings,
+                )
                 try:
                     yield process
                 finally:

@@ -19,6 +19,7 @@ from aiohttp import web
 from aiohttp.connector import Connection
 
 from ...client.aio_client import AsyncClient
+from ...client.engine_settings import Declaration
 from ...client.errors import LocalError
 from ...config.units import format_address
 from ...errors import BadInputError, DaemonError, reason
@@ -82,6 +83,7 @@ class MemberNode:
             life=uuid.uuid4().hex,
             host=socket.gethostname().encode("ascii", "replace").decode(),
             settings=dict(settings),
+            fixed=sorted(command.fixed),
             port=1,
             token=secrets.token_hex(32),
             proof=proof,
@@ -230,8 +232,12 @@ class MemberNode:
         slot = self._links.version(order.manifest).resolve(strict=True)
         await finish(asyncio.to_thread(model_folder.fill, folder, slot))
         _log.info(f"starting {self._command.kind} on version {order.version}")
-        line = self._command.line(self._links.put(FOLDER, folder), port)
-        async with processes.run(line, self._command.environment(), stop_s=STOP_S, tail=True) as process:
+        declared = Declaration.decode(order.engine_settings)
+        if declared.unknown:
+            return 1, f"its release of patchswarm does not know the engine setting {declared.unknown[0]}"
+        command = self._command.declaring(declared.settings.given())
+        line = command.line(self._links.put(FOLDER, folder), port)
+        async with processes.run(line, command.environment(), stop_s=STOP_S, tail=True) as process:
             while self._order.start == order.start:
                 await self._copy.keep_only(self._order.served or order.manifest)
                 if (code := await process.wait_for(REPORT_S / 2)) is not None:

@@ -51,6 +51,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """It was told to stop, and waits for the leader to drain the engine."""
     proof: _Word = ""
     """The member's `GroupToken.proof`."""
+    fixed: list[_Word] | None = None
+    """The engine settings that its own options decide. None up to 0.4.0, which adds no declared setting."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +65,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     """The version to start on, which the leader holds on the member."""
     served: _Word = ""
     """The manifest that the running engine served last."""
+    engine_settings: str = ""
+    """The encoded declaration of the settings to add."""
 
 
 class Refusal(msgspec.Struct, frozen=True):

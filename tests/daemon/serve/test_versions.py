@@ -33,7 +33,7 @@ class Cluster:
         self.root, self.head, self.member, self.count = root, head, member, 0
         self.fail = root / "fail"
 
-    async def publish(self, config=GOOD, tensor="embed", *, numbered=True, first=0.0):
+    async def publish(self, config=GOOD, tensor="embed", *, numbered=True, first=0.0, **options):
         """Unless they are `numbered`, versions differ only in their tensors, and the stand-in names them by slot."""
         self.count += 1
         folder = self.root / f"step-{self.count}"
@@ -43,7 +43,7 @@ class Cluster:
             (folder / "weights.txt").write_text(str(self.count))
         if config is not None:
             (folder / "config.json").write_text(json.dumps(config))
-        await self.head.publish("qwen", folder)
+        await self.head.publish("qwen", folder, **options)
 
     def serve(self, *options, node=None):
         arguments = ["--stream", "qwen", "--engine-env", stand_in_engine.install(self.root / "env"), "--engine", "vllm"]
