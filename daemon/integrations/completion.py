@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import numpy as np
@@ -29,6 +30,13 @@ class Completer:
     endpoint: Endpoint
     kind: type[VllmResponse | SglangResponse]
     model: str | None = None
+    _warned: set[str] = field(default_factory=set, init=False, compare=False)
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        """Log a warning, unless one with this format has been logged."""
+        if message not in self._warned:
+            self._warned.add(message)
+            logging.getLogger("patchswarm").warning(message, *arguments)
 
     async def complete(
         self, session: str, request: Request, oldest: int, experts: Experts | None = None
@@ -48,7 +56,8 @@ class Completer:
             if not answer.is_partial:
                 return _joined([*parts, answer], request, _all_experts(request, answer, experts))
             # The last token always comes from an answer that says why the turn ended.
-            kept = min(len(tokens.token_ids) - self.kind.UNCHECKED, request.max_tokens - 1)
+            count = len(tokens.token_ids)
+            kept = min(count - self.kind.UNCHECKED, (request.max_tokens or count) - 1)
             if kept <= 0 or _lacks_logprobs(request, tokens):
                 if (aborts := aborts + 1) == _ABORTS:
                     problem = f"{answer.gateway} aborted a request {_ABORTS} times"
@@ -79,11 +88,18 @@ class Completer:
                 f"{len(request.prompt_ids)}",
                 remedy="give the engines the trainer's image processor settings, and use the tested engine release",
             )
+        if tokens.finish_reason == "length" and len(tokens.token_ids) < (request.max_tokens or 0):
+            self.warn_once(
+                "%s cut a turn short at %d tokens with its prompt: check the engine's context length",
+                answer.gateway,
+                len(request.prompt_ids) + len(tokens.token_ids),
+            )
         return Answer(tokens, answer.start, answer.end, answer.gateway, answer.is_partial)
 
 
 def _lacks_logprobs(request: Request, tokens: Tokens) -> bool:
-    return request.logprobs and len(tokens.log_probs or ()) != len(tokens.token_ids)
+    """SGLang can return a logprob although it was asked for no token."""
+    return request.logprobs and request.max_tokens != 0 and len(tokens.log_probs or ()) != len(tokens.token_ids)
 
 
 def _can_continue(sampling: Mapping[str, Any]) -> bool:
@@ -100,7 +116,7 @@ def _continued(request: Request, ids: list[int]) -> Request:
         request,
         prompt_ids=request.prompt_ids + ids,
         sampling={**request.sampling, **minima},
-        max_tokens=request.max_tokens - len(ids),
+        max_tokens=request.max_tokens and request.max_tokens - len(ids),
         seed=secrets.randbits(63),
     )
 
@@ -129,9 +145,10 @@ def _all_experts(request: Request, answer: Answer[Tokens], known: Experts | None
 
 def _joined(parts: list[Answer[Tokens]], request: Request, experts: Experts | None) -> Answer[Tokens]:
     first, last = parts[0], parts[-1]
+    ids = [each for part in parts for each in part.body.token_ids]
     tokens = Tokens(
-        [each for part in parts for each in part.body.token_ids],
-        [each for part in parts for each in part.body.log_probs or ()] if request.logprobs else None,
+        ids,
+        [each for part in parts for each in part.body.log_probs or ()][: len(ids)] if request.logprobs else None,
         experts,
         first.body.cached_tokens,
         last.body.finish_reason,

@@ -6,13 +6,25 @@ import base64
 import io
 import itertools
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, ClassVar
+from dataclasses import dataclass, is_dataclass
+from typing import Any, ClassVar, Final
 
 import msgspec
 import numpy as np
 
 Experts = np.ndarray[Any, Any]
+
+_VLLM_DEFAULTS: Final = {
+    "temperature": 1.0,
+    "top_p": 1.0,
+    "top_k": -1,
+    "min_p": 0.0,
+    "skip_special_tokens": True,
+    "repetition_penalty": 1.0,
+    "presence_penalty": 0.0,
+    "frequency_penalty": 0.0,
+}
+"""The defaults of SamplingParams that /v1/completions would replace by those of the model's generation_config.json."""
 
 
 @dataclass(frozen=True)
@@ -33,11 +45,12 @@ class Request:
     """One turn. `sampling` has the names of vLLM's SamplingParams, without the token limit and `logprobs`.
 
     `routing` is (layers, experts per token) if routed experts are wanted, for the tokens from `experts_start` on.
+    Without `max_tokens`, the turn may fill the context.
     """
 
     prompt_ids: list[int]
     sampling: Mapping[str, Any]
-    max_tokens: int
+    max_tokens: int | None
     seed: int
     logprobs: bool
     routing: tuple[int, int] | None = None
@@ -59,6 +72,19 @@ class Tokens:
     finish_reason: str | None
     text: str | None
     prompt_tokens: int | None = None
+
+
+def _vllm_sampling(request: Request) -> dict[str, Any]:
+    """Return the fields of SamplingParams as JSON. Some, such as `structured_outputs`, are dataclasses."""
+    given = {name: value for name, value in request.sampling.items() if value is not None}
+    return {
+        **_VLLM_DEFAULTS,
+        "seed": request.seed,
+        **{name: msgspec.to_builtins(value) if is_dataclass(value) else value for name, value in given.items()},
+        "max_tokens": request.max_tokens,
+        "logprobs": 0 if request.logprobs else None,
+        **({"routed_experts_prompt_start": request.experts_start} if request.experts_start else {}),
+    }
 
 
 class _VllmLogprobs(msgspec.Struct):
@@ -93,20 +119,11 @@ class VllmResponse(msgspec.Struct):
 
     @staticmethod
     def body(request: Request) -> dict[str, Any]:
-        """Return the request's JSON. A setting that is left out would come from the model's generation_config.json."""
-        return {
-            "temperature": 1.0,
-            "top_p": 1.0,
-            "top_k": -1,
-            "min_p": 0.0,
-            "seed": request.seed,
-            **request.sampling,
-            "prompt": request.prompt_ids,
-            "max_tokens": request.max_tokens,
-            "logprobs": 0 if request.logprobs else None,
-            "return_token_ids": True,
-            **({"routed_experts_prompt_start": request.experts_start} if request.experts_start else {}),
+        """Return the request's JSON."""
+        sampling = {
+            "vllm_xargs" if name == "extra_args" else name: each for name, each in _vllm_sampling(request).items()
         }
+        return sampling | {"prompt": request.prompt_ids, "return_token_ids": True}
 
     def tokens(self, _routing: tuple[int, int]) -> Tokens:
         """Decode the answer."""
@@ -149,10 +166,8 @@ class VllmTokensResponse(VllmResponse):
     @staticmethod
     def body(request: Request) -> dict[str, Any]:
         """Return the request's JSON."""
-        sampling, images = VllmResponse.body(request), request.images
-        del sampling["prompt"], sampling["return_token_ids"]
-        body = {"token_ids": request.prompt_ids, "sampling_params": sampling}
-        if images:
+        body = {"token_ids": request.prompt_ids, "sampling_params": _vllm_sampling(request)}
+        if images := request.images:
             body["token_ids"] = images.collapsed(request.prompt_ids)
             body["content_parts"] = [{"type": "image_url", "url": url} for url in images.urls]
             body |= {"mm_processor_kwargs": dict(images.processor_kwargs)} if images.processor_kwargs else {}

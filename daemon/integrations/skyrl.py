@@ -1,6 +1,6 @@
 """Let SkyRL publish its policy and generate on the fleet.
 
-    use_fleet(BasePPOExp(cfg), "10.0.0.5:8100", "policy").run()
+    use_fleet(BasePPOExp(cfg), "10.0.0.5:8100", "policy", engine_settings=True).run()
 
 SkyRL's own client for external servers needs routes that only SkyRL's vLLM has, and it cannot ask for a version.
 """
@@ -15,20 +15,25 @@ import logging
 import os
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from contextvars import ContextVar
+from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
+from ..client.engine_settings import Declaration
 from ..errors import BadInputError
 from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy
+from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher
 from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
-from .settings import publisher_for, settings_of
-from .verl_backend.actor import metrics_of, repeated_in
+from .host_settings import Choice, declare
+from .rank_publisher import RankPublisher, Report
+from .releases import warn_if_untested
+from .settings import settings_of
 
 T = TypeVar("T")
 
@@ -41,7 +46,10 @@ _REFUSED: Final = {
     f"{_ENGINE}.enable_return_sample_support_set": "set it to false, because only SkyRL's own server returns that set",
     f"{_ENGINE}.fp8_weight_sync_mode": "remove it, and pass quantize_like= the checkpoint that the engines serve",
 }
-_FOR_HOSTS: Final = tuple(f"{_ENGINE}.{name}" for name in ("engine_init_kwargs", "speculative_config", "enable_pd"))
+_FOR_HOSTS: Final = ("speculative_config", "enable_pd", "served_model_name")
+_OPT_IN: Final = "engine_settings=True"
+_OLDEST: Final[ContextVar[dict[str, int]]] = ContextVar("oldest")
+"""The oldest version that has answered each session of the running `generator.generate`."""
 
 
 def use_fleet(
@@ -49,6 +57,7 @@ def use_fleet(
     endpoint: str,
     stream: str | Publisher | None = None,
     *,
+    engine_settings: Choice = None,
     token: str | None = None,
     ca_file: str | os.PathLike[str] | None = None,
     timeout_s: float = 1800.0,
@@ -60,6 +69,8 @@ def use_fleet(
         experiment: A `BasePPOExp` that has not run yet. A subclass keeps its own trainer and generator.
         endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
+        engine_settings: With True, the hosts must have the settings that SkyRL would give to vLLM. A mapping overrides
+            some of them. By default, a host that differs is only reported.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
         timeout_s: The limit for each request with its retries, and for a rank's response during a publish.
@@ -69,6 +80,7 @@ def use_fleet(
         BadInputError: An option is unknown, or the experiment's configuration asks for what the fleet cannot do.
     """
     target: Any = experiment
+    warn_if_untested("skyrl")
     _check(target.cfg, publish_options)
     stream = stream or settings_of().stream
     options = {**publish_options, "timeout_s": timeout_s}
@@ -78,7 +90,8 @@ def use_fleet(
     completer = Completer(
         Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, engine.served_model_name
     )
-    client = FleetClient(completer, name, target.tokenizer, target.cfg.generator, per_engine * engine.num_engines)
+    limit, declaration = per_engine * engine.num_engines, _declaration(engine, stream, engine_settings)
+    client = FleetClient(completer, name, target.tokenizer, target.cfg.generator, limit, declaration)
 
     def get_fleet_trainer(*args: Any, **kwargs: Any) -> Any:
         trainer = get_trainer(*args, **kwargs)
@@ -98,10 +111,28 @@ def _check(cfg: Any, publish_options: Mapping[str, Any]) -> None:
     for key, remedy in _REFUSED.items():
         if value := attrgetter(key)(cfg):
             raise BadInputError(f"use_fleet does not support {key}={value}", remedy=remedy)
-    for key in _FOR_HOSTS:
-        if value := attrgetter(key)(cfg):
-            message = "%s=%s does not reach the rollout hosts: give 'patchswarm serve' the same settings"
-            logging.getLogger("patchswarm").warning(message, key, value)
+    if cfg.trainer.fully_async.enabled:
+        difference = (
+            "a turn keeps its KV cache through an update, unless the hosts have --commit-mode quiesce"
+            if cfg.trainer.fully_async.clear_kv_cache_on_weight_sync
+            else "a trajectory's KV cache is recomputed after an update, unless the hosts have --prefix-cache session"
+        )
+        logging.getLogger("patchswarm").warning("unlike with SkyRL's own engines, %s", difference)
+
+
+def _declaration(engine: Any, stream: str | Publisher, choice: Choice) -> Declaration:
+    """Return the settings of SkyRL's `build_vllm_cli_args` that change results."""
+    settings = {
+        "logprobs_mode": "processed_logprobs",
+        "sampling_defaults": "engine",
+        "dtype": engine.model_dtype,
+        "language_model_only": engine.language_model_only or None,
+        "routed_experts": engine.enable_return_routed_experts or None,
+    }
+    given = {name: getattr(engine, name) for name in _FOR_HOSTS} | dict(engine.engine_init_kwargs)
+    publisher = Publisher(stream) if isinstance(stream, str) else stream
+    declare(publisher, choice, settings, engine_kwargs=given)
+    return publisher.declaration or Declaration()
 
 
 def _build_models(
@@ -117,43 +148,74 @@ def _build_models(
     base = policy_worker.__ray_actor_class__
     worker = type(base.__name__, (PublishingWorker, base), {})
     build(importlib.import_module("ray").remote(num_gpus=1)(worker), *other_workers)
+    metrics = TrainerMetrics()
+    _record_lag(trainer, client, metrics)
 
     async def publish() -> int:
-        arguments = stream, {**options, "label": f"step {trainer.global_step}"}
+        arguments = stream, options, client.declaration, trainer.global_step
         calls = trainer.policy_model.async_run_ray_method("pass_through", "publish_to_fleet", *arguments)
-        (version, metrics), *_ = await asyncio.gather(*calls)
-        trainer.all_metrics.update(metrics)
-        client.repeated.update(repeated_in(metrics))
-        return int(version)
+        (numbers, measured), *_ = await asyncio.gather(*calls)
+        trainer.all_metrics.update(measured | metrics.collect())
+        client.repeated.update(numbers[:-1])
+        return int(numbers[-1])
 
     trainer.dispatch.init_weight_sync_state = lambda _client: None
     trainer.dispatch.save_weights_for_sampler = partial(client.update, publish)
 
 
+def _record_lag(trainer: Any, client: FleetClient, metrics: TrainerMetrics) -> None:
+    """Note each trajectory's oldest version, and count it once SkyRL trains on its prompt's group."""
+    generate, convert = trainer.generator.generate, trainer.convert_to_training_input
+    groups: dict[str, dict[int, int | None]] = {}
+
+    @wraps(generate)
+    async def generate_and_note(input_batch: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+        oldest: dict[str, int] = {}
+        before = _OLDEST.set(oldest)
+        try:
+            output = await generate(input_batch, *args, **kwargs)
+        finally:
+            _OLDEST.reset(before)
+        if getattr(input_batch.get("batch_metadata"), "training_phase", "train") == "train":
+            of_batch = min(oldest.values(), default=None)  # for a generator that does not name its sessions so
+            for each in input_batch.get("trajectory_ids") or ():
+                groups.setdefault(each.instance_id, {})[each.repetition_id] = oldest.get(each.to_string(), of_batch)
+        return output
+
+    def convert_and_count(generator_output: Any, uids: list[str]) -> Any:
+        metrics.add_samples([each for uid in uids for each in groups.pop(uid, {}).values()], client.weight_version)
+        return convert(generator_output, uids)
+
+    trainer.generator.generate, trainer.convert_to_training_input = generate_and_note, convert_and_count
+
+
 class PublishingWorker:
     """A mixin for SkyRL's policy workers, with FSDP or Megatron."""
 
-    _patchswarm: tuple[Publisher, Any] | None = None
+    _patchswarm: tuple[RankPublisher, Any] | None = None
 
-    def publish_to_fleet(self, stream: str | Publisher, options: Mapping[str, Any]) -> tuple[int, dict[str, float]]:
-        """Publish this rank's shards. Returns the version and its metrics."""
+    def publish_to_fleet(
+        self, stream: str | Publisher, options: Mapping[str, Any], declaration: Declaration, step: int
+    ) -> Report:
+        """Publish this rank's shards."""
         worker: Any = self
         is_megatron = worker.cfg.strategy == "megatron"
         if self._patchswarm is None:
             base = local_copy(worker.cfg.policy.model.path)
             given = Publisher(stream, side_files=base) if isinstance(stream, str) else stream
             self._patchswarm = (
-                publisher_for(given, awaits_copy=True),
+                RankPublisher(given, base, options, declaration, _OPT_IN),
                 MegatronModel(worker.actor_module, worker.bridge)
                 if is_megatron
                 else _described_truly(worker.model.model),
             )
-        if is_megatron:  # MXFP8 parameters need the optimizer's help before they are gathered
-            module = importlib.import_module("skyrl.backends.skyrl_train.workers.megatron.param_sync")
-            module.sync_params_for_export(worker.actor_module, worker.optimizer)
-        publisher, model = self._patchswarm
-        version = publisher.publish_model(model, **options)
-        return version, metrics_of(publisher.last) if publisher.last else {}
+        rank, model = self._patchswarm
+        with rank.publisher.metrics.publishing():
+            if is_megatron:  # MXFP8 parameters need the optimizer's help before they are gathered
+                module = importlib.import_module("skyrl.backends.skyrl_train.workers.megatron.param_sync")
+                module.sync_params_for_export(worker.actor_module, worker.optimizer)
+            rank.publisher.publish_model(model, label=f"step {step}", **rank.options)
+        return rank.report()
 
 
 def _described_truly(model: Any) -> Any:
@@ -174,7 +236,16 @@ class FleetClient:
     `generator` is that section of SkyRL's configuration. At most `limit` requests run at once, unless it is 0.
     """
 
-    def __init__(self, completer: Completer, model_name: str, tokenizer: Any, generator: Any, limit: int) -> None:
+    def __init__(
+        self,
+        completer: Completer,
+        model_name: str,
+        tokenizer: Any,
+        generator: Any,
+        limit: int,
+        declaration: Declaration,
+    ) -> None:
+        self.declaration = declaration
         self.model_name = model_name
         self.tokenizer = tokenizer
         self.repeated: set[int] = set()
@@ -207,10 +278,9 @@ class FleetClient:
         prompts, sampling = input_batch.get("prompt_token_ids"), dict(input_batch.get("sampling_params") or {})
         if prompts is None or input_batch.get("mm_features") or sampling.get("n", 1) != 1:
             raise BadInputError("use_fleet needs prompt_token_ids, and supports neither images nor n > 1")
-        max_tokens = sampling.pop("max_tokens", None) or self._generator.sampling_params.max_generate_length
+        max_tokens = sampling.pop("max_tokens", None) or self._default_limit()
         logprobs = sampling.pop("logprobs", None) is not None
         routing = (1, 1) if self._generator.inference_engine.enable_return_routed_experts else None
-        sampling.setdefault("repetition_penalty", 1.0)  # or the model's generation_config.json would decide
         # A trajectory has the same ID in each epoch and evaluation. The salt names the version at which it began.
         salt, sessions = input_batch.get("cache_salt") or "", input_batch.get("session_ids")
         starts = input_batch.get("routed_experts_prompt_starts") or [0] * len(prompts)
@@ -218,9 +288,10 @@ class FleetClient:
         async def turn(index: int) -> Tokens:
             seed = secrets.randbits(63)  # hosts start from the same seed, and would repeat each other's samples
             request = Request(list(prompts[index]), sampling, max_tokens, seed, logprobs, routing, starts[index])
-            session = f"{salt}:{sessions[index]}" if sessions else ""
+            name = str(sessions[index]) if sessions and index < len(sessions) else ""
             async with self._slots:
-                return await self._checked(await self._completer.complete(session, request, self.weight_version))
+                answer = await self._completer.complete(name and f"{salt}:{name}", request, self.weight_version)
+                return await self._checked(answer, name)
 
         turns = await asyncio.gather(*map(turn, range(len(prompts))))
         ids = [each.token_ids for each in turns]
@@ -229,9 +300,17 @@ class FleetClient:
             "response_ids": ids,
             "stop_reasons": [each.finish_reason for each in turns],
             "response_logprobs": [each.log_probs for each in turns] if logprobs else None,
-            "rollout_expert_indices": [each.routed_experts for each in turns] if routing else None,
+            "rollout_expert_indices": [_compact(each.routed_experts) for each in turns] if routing else None,
             "rollout_sample_support": None,
         }
+
+    def _default_limit(self) -> int | None:
+        """Return what SkyRL's servers allow a request without `max_tokens`: the context, or 16 with routed experts."""
+        if self.declaration.binding:
+            return 16 if self._generator.inference_engine.enable_return_routed_experts else None
+        message = "unlike with SkyRL's own engines, max_generate_length limits a request without max_tokens: pass %s"
+        self._completer.warn_once(message, _OPT_IN)
+        return int(self._generator.sampling_params.max_generate_length)
 
     async def chat_completion(self, request_payload: Mapping[str, Any]) -> dict[str, Any]:
         """Send `request_payload["json"]` to /v1/chat/completions."""
@@ -246,9 +325,9 @@ class FleetClient:
         session = str(body.pop("session_id", None) or "")
         async with self._slots, self._completer.endpoint.connect() as connection:
             body.setdefault("weight_version", {"min_version": self.weight_version})
-            return await self._checked(await connection.generate(path, lambda: body, dict[str, Any], session))
+            return await self._checked(await connection.generate(path, lambda: body, dict[str, Any], session), session)
 
-    async def _checked(self, answer: Answer[T]) -> T:
+    async def _checked(self, answer: Answer[T], session: str) -> T:
         if answer.end > self.weight_version:  # a host can serve a version before its publish has returned
             async with self._publishing:
                 pass
@@ -257,4 +336,12 @@ class FleetClient:
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
             )
+        oldest = _OLDEST.get({})
+        oldest[session] = min(answer.start, oldest.get(session, answer.start))
         return answer.body
+
+
+def _compact(experts: Any) -> Any:
+    """Return routed experts in SkyRL's dtypes, which lack vLLM's uint16."""
+    largest = int(experts.max(initial=0))
+    return experts.astype("uint8" if largest < 2**8 else "int16" if largest < 2**15 else "int32", copy=False)

@@ -20,12 +20,16 @@ from ..client.errors import LocalError, UnknownStreamError, VersionNotReadyError
 from ..client.schemas import VersionInfo
 from ..trainer.export.precision import is_auto, tensors_in
 from ..trainer.export.side_files import CONFIG, local_copy
+from ..trainer.metrics import PREFIX
 from ..trainer.publisher import Publisher, patience_of
 from ..trainer.tensors.arrays import PIECE_BYTES
+from .releases import warn_if_untested
 from .settings import publisher_for, settings_of, wait_s
-from .verl_backend.actor import metrics_of
+from .verl_backend.tracking import unlogged
 
 BACKEND: Final = "patchswarm"
+_ROLLOUT: Final = f"{__package__}.verl_backend.backend"
+_OF_GATEWAYS: Final = frozenset(PREFIX + name for name in ("serving_hosts", "served_seconds", "served_version"))
 
 Order = tuple[int, int]
 """(epoch, version)."""
@@ -64,6 +68,8 @@ class PatchswarmCheckpointEngine:
         timeout_s: float | None = None,
     ) -> None:
         self.is_master = is_master
+        if is_master:
+            warn_if_untested("verl")
         self._stream = stream or settings_of().stream
         self._client = Client(socket)
         base = local_copy(str(side_files)) if side_files else None
@@ -99,6 +105,8 @@ class PatchswarmCheckpointEngine:
         cls, actor_wg_world_size: int, rollout_world_size: int, metadata: list[dict[str, Any]]
     ) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:
         """Return each worker's arguments for `init_process_group`. Raises LocalError unless there is one master."""
+        if _verl_module("utils.tracking"):  # only this method runs in the process that logs
+            unlogged()
         told = [each["after"] for each in metadata if "after" in each]
         if len(told) != 1:
             raise LocalError(
@@ -131,9 +139,8 @@ class PatchswarmCheckpointEngine:
             await asyncio.to_thread(self._publish, pulled, label)
         else:  # the generator's collectives must run on this thread
             self._publish(iter(weights), label)
-        last = self._publisher.last
-        assert last is not None
-        return metrics_of(last)
+        # verl's own engines have no gateway that would report them.
+        return {name: each for name, each in self._publisher.metrics.collect().items() if name not in _OF_GATEWAYS}
 
     async def receive_weights(self, global_steps: int | None = None) -> AsyncIterator[tuple[str, Any]]:
         """Yield each tensor of this update's version, from the local daemon.
@@ -224,12 +231,16 @@ def register() -> bool:
         return False
     engines.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
     if (replicas := _verl_module("workers.rollout.replica")) is not None:
-        backend = f"{__package__}.verl_backend.backend"
-        replicas.RolloutReplicaRegistry.register(BACKEND, lambda: importlib.import_module(backend).install())
-        _verl_module("workers.rollout.base")._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{backend}.FleetAdapter"  # noqa: SLF001
+        replicas.RolloutReplicaRegistry.register(BACKEND, _load_rollout)
+        _verl_module("workers.rollout.base")._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{_ROLLOUT}.FleetAdapter"  # noqa: SLF001
         # separate_async refuses the name "naive", though with a fleet it never calls the checkpoint engine.
         engines.CheckpointEngineRegistry.register(f"{BACKEND}_fleet")(engines.ColocatedCheckpointEngine)
     return True
+
+
+def _load_rollout() -> Any:
+    warn_if_untested("verl")
+    return importlib.import_module(_ROLLOUT).install()
 
 
 def _verl_module(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""A task with two turns for SkyRL's entrypoint, and a journal of each turn and of each batch that is trained on."""
+"""A task with two turns for SkyRL's entrypoint, and a journal of its turns, trained batches and logged metrics."""
 
 import json
 import os
@@ -8,6 +8,7 @@ from pathlib import Path
 import datasets
 import skyrl_gym
 from skyrl.train.trainer import RayPPOTrainer
+from skyrl.train.utils.tracking import Tracking
 from skyrl_gym.envs.base_text_env import BaseTextEnv
 
 from patchswarm.daemon.integrations.completion import Completer
@@ -47,6 +48,13 @@ def convert(self, output, uids, original=RayPPOTrainer.convert_to_training_input
     return original(self, output, uids)
 
 
+def log(self, data, step, original=Tracking.log, **options):
+    ours = {name.removeprefix("patchswarm/"): each for name, each in data.items() if name.startswith("patchswarm/")}
+    if ours:
+        note("metrics", step=step, **ours)
+    return original(self, data, step, **options)
+
+
 def filter_here(self, *args, original=datasets.Dataset.filter, **options):
     """SkyRL would start eight processes, each of which imports it again."""
     return original(self, *args, **options | {"num_proc": None})
@@ -54,3 +62,4 @@ def filter_here(self, *args, original=datasets.Dataset.filter, **options):
 
 skyrl_gym.register(id="letters", entry_point=f"{__name__}:Letters")
 Completer.complete, RayPPOTrainer.convert_to_training_input, datasets.Dataset.filter = complete, convert, filter_here
+Tracking.log = log

@@ -7,68 +7,51 @@ import functools
 import importlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, Final
 
 from ...client.client import Client
-from ...client.schemas import PublishResult
+from ...client.engine_settings import Declaration
 from ...errors import BadInputError
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher
-from ...trainer.retry import first_number
-from ..settings import global_rank, publisher_for
-from .options import Options
+from ..rank_publisher import RankPublisher, Report, numbers_of
+from ..settings import global_rank
+from .options import OPT_IN, Options
+
+_PASSED: Final = "dtype", "keep", "quantize_like", "fp8_block", "fp8_power_of_two", "layout_change", "timeout_s"
 
 
 def publish(
-    process: Any, options: Options, step: int, background: Callable[[Future[int], dict[str, float]], None] | None
-) -> dict[str, float]:
-    """Publish on every rank, and return the metrics of the latest finished publish.
+    process: Any,
+    options: Options,
+    step: int,
+    background: Callable[[Future[int], range], None] | None,
+    declaration: Declaration | None = None,
+) -> Report:
+    """Publish on every rank.
 
     `process` is verl's Ray actor, which holds a worker for each role. With `background`, this returns after the copy,
-    and rank 0 passes it the finished future and the metrics.
+    and rank 0 passes it the finished future and its version numbers.
     """
     workers = getattr(process, "worker_dict", {"": process}).values()
     worker = next(each for each in workers if getattr(each, "actor", None) is not None)
     engine = worker.actor.engine
-    if not hasattr(worker, "patchswarm_publisher"):
-        worker.patchswarm_publisher = Publisher(
-            options.stream,
-            client=Client(options.socket),
-            staging=options.staging,
-            side_files=local_copy(engine.model_config.local_path),
-            retry_s=options.retry_s,
+    if not hasattr(worker, "patchswarm_rank"):
+        base, client = local_copy(engine.model_config.local_path), Client(options.socket)
+        made = Publisher(
+            options.stream, client=client, staging=options.staging, side_files=base, retry_s=options.retry_s
         )
-    publisher = publisher_for(worker.patchswarm_publisher, awaits_copy=True)
-    names = "dtype", "keep", "quantize_like", "fp8_block", "fp8_power_of_two", "layout_change"
-    arguments: dict[str, Any] = {name: getattr(options, name) for name in names}
-    arguments |= {"label": f"step {step}", "timeout_s": options.timeout_s}
-
-    def metrics() -> dict[str, float]:
-        return metrics_of(publisher.last) if publisher.last else {}
-
-    with _model_of(engine) as model:
+        passed = {name: getattr(options, name) for name in _PASSED}
+        worker.patchswarm_rank = RankPublisher(made, base, passed, declaration or Declaration(), OPT_IN)
+    rank: RankPublisher = worker.patchswarm_rank
+    publisher, arguments = rank.publisher, rank.options | {"label": f"step {step}"}
+    with publisher.metrics.publishing(), _model_of(engine) as model:
         if background is None:
             publisher.publish_model(model, **arguments)
         elif (future := publisher.publish_model_async(model, **arguments)) and global_rank() == 0:
-            future.add_done_callback(lambda finished: background(finished, metrics()))
-    return metrics()
-
-
-def metrics_of(result: PublishResult) -> dict[str, float]:
-    """Return what verl logs about a publish."""
-    return {
-        "patchswarm/version": float(result.version),
-        "patchswarm/patch_bytes": float(result.patch_bytes),
-        "patchswarm/changed_fraction": result.changed_fraction,
-        "patchswarm/first_version": float(first_number(result)),
-    }
-
-
-def repeated_in(metrics: dict[str, float]) -> range:
-    """Return the earlier version numbers of the weights that these metrics describe; see `first_number`."""
-    version = metrics["patchswarm/version"]
-    return range(int(metrics.get("patchswarm/first_version", version)), int(version))
+            future.add_done_callback(lambda finished: background(finished, numbers_of(publisher.last)))
+    return rank.report()
 
 
 @contextlib.contextmanager

@@ -25,19 +25,18 @@ from verl.utils import normalize_token_ids
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.ray_utils import auto_await
 from verl.utils.rollout_trace import rollout_trace_op
-from verl.utils.tokenizer.tokenizer import get_processor_token_id
 from verl.workers.rollout.base import BaseRollout
-from verl.workers.rollout.llm_server import LLMServerClient, LLMServerManager
+from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServerClient, LLMServerManager
 from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutput
-from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_placeholder_token_ids
 
 from ...errors import BadInputError
 from ..endpoint import Endpoint
-from ..host_settings import Expected
 from . import actor
 from .generator import Generator, Policy
 from .ledger import Ledger
 from .options import Options, options_of
+from .setup import Setup
+from .tracking import unlogged
 
 
 @dataclass(frozen=True)
@@ -89,6 +88,7 @@ class FleetReplica(RolloutReplica):
         given = OmegaConf.select(config, "engine_kwargs.patchswarm", default=OmegaConf.create())
         self.options = options_of(OmegaConf.to_container(given, resolve=True))
         self._last_step = _last_step(config)
+        self._rewards = OmegaConf.select(config, "...reward.reward_model", default={})
         self.ledger: Any = None
 
     async def init_standalone(self) -> None:
@@ -102,23 +102,27 @@ class FleetReplica(RolloutReplica):
         ledger = ray.remote(Ledger).options(name=f"patchswarm-{self.options.stream}", get_if_exists=True, num_cpus=0)
         self.ledger = ledger.remote(self.options.max_lag)
 
-    def policy(self) -> Policy:
-        """Read verl's settings for requests. Raises BadInputError."""
-        config, model_config = self.config, omega_conf_to_dataclass(self.model_config)
-        model, processor = model_config.hf_config, model_config.processor
-        sampling = {"repetition_penalty": config.repetition_penalty, "ignore_eos": config.ignore_eos}
-        sampling |= {"seed": config.seed} if config.full_determinism else {}
-        routing, text = None, model.get_text_config()
-        if config.enable_rollout_routing_replay:
-            if not getattr(text, "num_experts_per_tok", None):
-                raise BadInputError("enable_rollout_routing_replay needs a model with num_experts_per_tok: turn it off")
-            routing = text.num_hidden_layers, text.num_experts_per_tok
-        context = config.max_model_len or get_max_position_embeddings(model)
-        vision = get_processor_token_id(processor, "image"), tuple(get_vision_placeholder_token_ids(processor))
-        return Policy(config.prompt_length, config.response_length, context, sampling, routing, *vision)
+    @functools.cached_property
+    def setup(self) -> Setup:
+        """The job's settings. Raises BadInputError."""
+        return Setup(self.config, omega_conf_to_dataclass(self.model_config), self.options)
 
-    async def update(self, workers: list[Any], step: int) -> dict[str, float]:
+    def client(self, config: Any, kind: type, ranks: list[int]) -> FleetClient:
+        """Return what stands in for verl's client class `kind`, and say where it differs."""
+        is_async = issubclass(kind, FullyAsyncLLMServerClient)
+        differences = list(self.setup.differences(is_async=is_async))
+        if kind not in {LLMServerClient, FullyAsyncLLMServerClient}:
+            differences.append(f"requests do not pass through {kind.__name__}")
+        for each in differences:
+            logging.getLogger("patchswarm").warning("unlike with verl's own engines, %s", each)
+        return FleetClient(config, self.options, self.setup.policy(ranks, is_async=is_async), self.ledger)
+
+    async def update(self, workers: list[Any], step: int | None) -> dict[str, float]:
         """Publish the actor's weights, once per step, and require them of later requests. Returns metrics."""
+        if step is None:
+            if self._rewards.get("enable") and not self._rewards.get("enable_resource_pool"):
+                return {}  # validation only wakes the engines that it put to sleep for the reward model
+            raise BadInputError("the patchswarm rollout labels versions by step: pass global_steps to update_weights")
         earlier = await self.ledger.begin.remote(step)
         if earlier is None:
             return {}
@@ -128,22 +132,16 @@ class FleetReplica(RolloutReplica):
         blocks = self.options.blocking or not earlier or step == self._last_step
         trainer = None if blocks else ray.get_runtime_context().current_actor
         background = None if blocks else functools.partial(_finish, self.ledger, trainer, step)
-        calls = [worker.__ray_call__.remote(actor.publish, self.options, step, background) for worker in workers]
-        metrics: dict[str, float] = (await asyncio.gather(*calls))[0]
+        call = actor.publish, self.options, step, background, self.setup.declaration
+        (numbers, metrics), *_ = await asyncio.gather(*(worker.__ray_call__.remote(*call) for worker in workers))
+        unlogged().merge(metrics)
         if blocks:
-            await self.ledger.record.remote(step, int(metrics["patchswarm/version"]), actor.repeated_in(metrics))
+            await self.ledger.record.remote(step, numbers[-1], numbers)
         await self.ledger.make_due.remote(step)
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
-            await self._check_fleet()
-        return metrics
-
-    async def _check_fleet(self) -> None:
-        config, policy = self.config, self.policy()
-        generator = Generator(self.options, policy, _RemoteLedger(self.ledger))
-        await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
-        if self.options.engine == "vllm":
-            context = min(policy.max_model_len, policy.prompt_length + policy.response_length)
-            await Expected(config.logprobs_mode, config.dtype, context).check(generator.endpoint)
+            generator = Generator(self.options, self.setup.policy([self.replica_rank]), _RemoteLedger(self.ledger))
+            await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
+        return dict(metrics)
 
 
 class FleetAdapter(BaseRollout):
@@ -170,10 +168,10 @@ def _last_step(rollout: Any) -> int | None:
     return int(updates // per_step) if updates else None
 
 
-def _finish(ledger: Any, trainer: Any, step: int, publish: Future[int], metrics: dict[str, float]) -> None:
+def _finish(ledger: Any, trainer: Any, step: int, publish: Future[int], numbers: range) -> None:
     """Record a background publish. After a failure, the trainer would wait forever for rollouts of that step."""
     if publish.exception() is None:
-        ledger.record.remote(step, publish.result(), actor.repeated_in(metrics))
+        ledger.record.remote(step, publish.result(), numbers)
     else:
         logging.getLogger("patchswarm").error("ending the job: step %d was not published", step)
         ray.kill(trainer)
@@ -190,17 +188,16 @@ def install() -> type[FleetReplica]:
     update_weights: Callable[..., Any] = CheckpointEngineManager.update_weights
 
     @functools.wraps(get_client)
-    def get_fleet_client(manager: Any, *arguments: Any, **named: Any) -> Any:
+    def get_fleet_client(manager: Any, client_cls: type | None = None, **named: Any) -> Any:
         if (fleet := _fleet_in(manager.get_replicas())) is None:
-            return get_client(manager, *arguments, **named)
-        return FleetClient(manager.config, fleet.options, fleet.policy(), fleet.ledger)
+            return get_client(manager, client_cls, **named)
+        ranks = [each.replica_rank for each in manager.get_replicas()]
+        return fleet.client(manager.config, client_cls or LLMServerClient, ranks)
 
     @functools.wraps(update_weights)
     async def update_fleet(manager: Any, global_steps: int | None = None) -> Any:
         if (fleet := _fleet_in(manager.replicas)) is None:
             return await update_weights(manager, global_steps)
-        if global_steps is None:
-            raise BadInputError("the patchswarm rollout labels versions by step: pass global_steps to update_weights")
         return await fleet.update(manager.actor_wg.workers, global_steps)
 
     LLMServerManager.get_client = get_fleet_client

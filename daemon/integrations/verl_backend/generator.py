@@ -23,6 +23,8 @@ from .options import Options
 _SESSIONS: Final = 100_000
 _BANNED: Final = -100.0
 """The lowest logit bias that vLLM takes."""
+MAX_BIASES: Final = 1024
+"""vLLM's worker raises an error for a request with more."""
 
 
 class Steps(Protocol):
@@ -41,6 +43,8 @@ class Policy:
 
     `sampling` holds defaults. `routing` is (layers, experts per token) if the routed experts are wanted.
     `placeholders` are a vision model's tokens for an image and a video. A sampled one would crash the actor.
+    `banned` tokens are never sampled. `seeds` has the seed of each of verl's replicas, if requests get a fixed one.
+    `is_async` stands for verl's FullyAsyncLLMServerClient, which has another budget and other stop reasons.
     """
 
     prompt_length: int
@@ -50,6 +54,9 @@ class Policy:
     routing: tuple[int, int] | None = None
     image_token_id: int | None = None
     placeholders: tuple[int, ...] = ()
+    banned: tuple[int, ...] = ()
+    seeds: tuple[int, ...] = ()
+    is_async: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,13 @@ def _data_url(image: Any) -> str:
     return f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
 
 
+def _without(banned: tuple[int, ...], request: Request) -> Request:
+    """Ban as many of these tokens as fit beside the request's own biases."""
+    biases = {str(token): bias for token, bias in (request.sampling.get("logit_bias") or {}).items()}
+    biases |= dict.fromkeys(map(str, banned[: max(0, MAX_BIASES - len(biases))]), _BANNED)
+    return replace(request, sampling={**request.sampling, "logit_bias": biases})
+
+
 class Generator:
     """Serves the agent loops of one process. All turns of a trajectory come from one process."""
 
@@ -111,15 +125,17 @@ class Generator:
 
         `media` are the other arguments of verl's `generate`. `image_data` has the images of all turns so far.
         """
-        request = self._request(prompt_ids, sampling)
+        policy = self._policy
+        request, limit = self._request(session, prompt_ids, sampling)
         for name in ("video_data", "audio_data", "mm_processor_output"):
             if media.get(name) is not None and len(media[name]):
                 raise BadInputError(f"the patchswarm rollout takes text and images, but no video or audio: got {name}")
         if (images := media.get("image_data")) is not None:
             images = images if isinstance(images, list | tuple) else [images]
             request = await self._with_images(request, images, media.get("mm_processor_kwargs") or {})
-        if self._has_seen_images:  # a job with only text may use speculative decoding, which refused biases
-            request = self._without_placeholders(request)
+        # A released job with only text may use speculative decoding, which refused biases.
+        if banned := policy.banned or policy.placeholders * self._has_seen_images:
+            request = _without(banned, request)
         async with self._asking_oldest:
             oldest = await self._ledger.oldest_version()
         # verl takes a trajectory's range of steps from its first and last turn, so versions must not go back.
@@ -135,11 +151,17 @@ class Generator:
         self._turns.move_to_end(session)
         if len(self._turns) > _SESSIONS:
             self._turns.popitem(last=False)
+        reason = tokens.finish_reason
+        if policy.is_async and len(tokens.token_ids) >= limit:
+            reason = "length"
+        elif self._options.engine == "vllm" and reason in {"stop", "length"}:
+            reason = "completed"
         return {
             "token_ids": tokens.token_ids,
-            "log_probs": tokens.log_probs,
+            "log_probs": (tokens.log_probs or []) if policy.is_async else tokens.log_probs,
             "routed_experts": tokens.routed_experts,
-            "stop_reason": "completed",
+            "stop_reason": reason,
+            "num_preempted": 0 if policy.is_async else None,
             "extra_fields": {
                 "global_steps": last,
                 "min_global_steps": first,
@@ -151,23 +173,26 @@ class Generator:
             },
         }
 
-    def _request(self, prompt_ids: list[int], given: Mapping[str, Any]) -> Request:
+    def _request(self, session: str, prompt_ids: list[int], given: Mapping[str, Any]) -> tuple[Request, int]:
+        """Return the request, and its token limit before the context has cut that."""
         policy, sampling = self._policy, {**self._policy.sampling, **given}
         if sampling.get("prompt_logprobs") is not None or sampling.get("n", 1) != 1:
             raise BadInputError("the patchswarm rollout returns one sample and no prompt logprobs: remove that option")
-        room = policy.max_model_len - len(prompt_ids) - (self._options.engine == "sglang")
-        if room < 1:
+        if (room := policy.max_model_len - len(prompt_ids)) < 1:
             raise BadInputError(
                 f"a prompt of {len(prompt_ids)} tokens fills the context of {policy.max_model_len}",
                 remedy="lower data.max_prompt_length or raise rollout.max_model_len",
             )
         limits = [sampling.pop(name) for name in ("max_tokens", "max_new_tokens") if name in sampling]
-        budget = policy.response_length + min(0, policy.prompt_length - len(prompt_ids))
+        budget = policy.response_length + (0 if policy.is_async else min(0, policy.prompt_length - len(prompt_ids)))
         limit = next((each for each in limits if each is not None), budget)
         logprobs = bool(sampling.pop("logprobs", False))
+        if policy.seeds:  # verl's balancer picks the replica in this way
+            sampling.setdefault("seed", policy.seeds[hash(session) % len(policy.seeds)])
+        fitting = max(1, min(limit, room)) if self._options.engine == "vllm" else max(0, min(limit, room - 1))
         # vLLM hosts start from the same seed, and would repeat each other's samples.
         seed = secrets.randbits(63)
-        return Request(prompt_ids, sampling, max(1, min(limit, room)), seed, logprobs, policy.routing)
+        return Request(prompt_ids, sampling, fitting, seed, logprobs, policy.routing if fitting else None), limit
 
     async def _with_images(self, request: Request, given: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
         if not given:
@@ -187,11 +212,6 @@ class Generator:
             )
         self._has_seen_images = True
         return replace(request, images=images)
-
-    def _without_placeholders(self, request: Request) -> Request:
-        biases = {**(request.sampling.get("logit_bias") or {}), **dict.fromkeys(self._policy.placeholders, _BANNED)}
-        by_token = {str(token): bias for token, bias in biases.items()}
-        return replace(request, sampling={**request.sampling, "logit_bias": by_token})
 
     async def _step_of(self, version: int) -> int:
         if version not in self._steps:

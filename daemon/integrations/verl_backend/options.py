@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from ...errors import BadInputError
 from ..settings import settings_of
+
+OPT_IN: Final = "engine_kwargs.patchswarm.engine_settings=true"
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -17,6 +19,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     endpoint: Annotated[str, msgspec.Meta(min_length=1)]
     stream: str = ""
     engine: Literal["vllm", "sglang"] = "vllm"
+    engine_settings: bool | dict[str, Any] | None = None
     model: str | None = None
     ca_file: str | None = None
     max_lag: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -38,21 +38,19 @@ class Trainer:
     """
 
     run: str
-    engine_arguments: tuple[str, ...] = ()
     moe: bool = False
     tools: bool = False
     vision: bool = False
     outages: bool = False
 
 
-_LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
 TRAINERS: Final = {
     "trl": Trainer("run.Run"),
     "trl-tools": Trainer("tool_run.SyncRun", tools=True),
     "trl-async": Trainer("tool_run.AsyncRun", tools=True),
-    "verl": Trainer("verl_run.SyncRun", _LOGPROBS),
-    "verl-async": Trainer("verl_run.AsyncRun", (*_LOGPROBS, "--enable-return-routed-experts"), moe=True),
-    "verl-vision": Trainer("verl_run.VisionRun", _LOGPROBS, vision=True),
+    "verl": Trainer("verl_run.SyncRun"),
+    "verl-async": Trainer("verl_run.AsyncRun", moe=True),
+    "verl-vision": Trainer("verl_run.VisionRun", vision=True),
 }
 OUTAGE_RUNS: Final = {"trl": "outages.runs.TrlRun", "verl": "outages.runs.VerlRun"}
 
@@ -80,7 +78,7 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
     model = model or write_model(root / "model", moe=trainer.moe)
     hosts = "a vLLM host" if trainer.outages else "two vLLM hosts"
     print(f"starting a head node, a router and {hosts}; logs are in {root}", flush=True)
-    with (run_replaceable_cluster if trainer.outages else run_cluster)(root, trainer.engine_arguments) as cluster:
+    with (run_replaceable_cluster if trainer.outages else run_cluster)(root, ()) as cluster:
         for variable in [variable for variable in os.environ if variable.startswith("PATCHSWARM_")]:
             del os.environ[variable]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)

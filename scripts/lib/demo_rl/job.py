@@ -55,8 +55,9 @@ class Job:
         return mean(each["reward"] for each in taken), labels
 
     def _check_served(self, step: int, reward: float, stepped_s: float, metrics: dict[str, float]) -> None:
-        version, changed, size = (metrics[f"patchswarm/{n}"] for n in ("version", "changed_fraction", "patch_bytes"))
-        self._checks.check_served(step, reward, int(version), changed, int(size), stepped_s)
+        # A publish that was recovered after an outage has no statistics.
+        changed, size = (metrics.get(f"patchswarm/{name}", 0) for name in ("changed_fraction", "patch_bytes"))
+        self._checks.check_served(step, reward, int(metrics["patchswarm/version"]), changed, int(size), stepped_s)
 
     def _follow(self, name: str, command: list[str], environment: dict[str, str]) -> None:
         """Run a command, and take its reports until it ends. Raises CommandError."""

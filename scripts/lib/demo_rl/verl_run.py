@@ -30,10 +30,12 @@ _GRPO: Final = f"""
     {ROLLOUT}.log_prob_micro_batch_size_per_gpu=4 reward.custom_reward_function.path=pkg://demo_rl.verl_task
     trainer.total_epochs=1000 trainer.val_before_train=False trainer.logger=[console,file] trainer.save_freq=1000
     actor_rollout_ref.actor.checkpoint.save_contents=[model,optimizer,extra,hf_model]
+    {ROLLOUT}.max_model_len=1024 {ROLLOUT}.temperature=0.7
 """
 _RECIPE: Final = f"""
     actor_rollout_ref.model.external_lib=patchswarm.integrations.verl actor_rollout_ref.actor.strategy=fsdp2
     {ROLLOUT}.name=patchswarm {ROLLOUT}.tensor_model_parallel_size=1
+    +{ROLLOUT}.engine_kwargs.patchswarm.engine_settings=true
 """
 _CPU: Final = f"""
     trainer.device=cpu actor_rollout_ref.actor.use_torch_compile=False
@@ -99,7 +101,7 @@ class _Run(Job):
             f"+{ROLLOUT}.engine_kwargs.patchswarm.stream={STREAM}",
             f"+{ROLLOUT}.engine_kwargs.patchswarm.endpoint={self._cluster.endpoint}",
             f"actor_rollout_ref.model.path={self._model}",
-            f"actor_rollout_ref.model.tokenizer_path={_chatml_tokenizer(self._model, self._output / 'tokenizer')}",
+            f"actor_rollout_ref.model.tokenizer_path={chatml_tokenizer(self._model, self._output / 'tokenizer')}",
             f"trainer.n_gpus_per_node={len(nodes)}",
             f"trainer.total_training_steps={steps}",
             f"trainer.default_local_dir={self._output}",
@@ -122,7 +124,29 @@ class _Run(Job):
         }
         print(f"starting verl with {len(nodes)} FSDP2 rank(s)", flush=True)
         self._follow("verl", command, environment)
-        return [json.loads(line)["data"] for line in metrics.read_text().splitlines()]
+        logged = [json.loads(line)["data"] for line in metrics.read_text().splitlines()]
+        self._check_metrics(logged)
+        return logged
+
+    def _check_metrics(self, logged: list[dict[str, float]]) -> None:
+        """Check what verl's own logger wrote under `patchswarm/`."""
+
+        def column(name: str) -> list[float]:
+            return [each[f"patchswarm/{name}"] for each in logged if f"patchswarm/{name}" in each]
+
+        staleness = [each["training/off_policy/trajectory_staleness_worst/max"] for each in logged]
+        holds = {
+            "version": column("version")[-1:] == [self._cluster.head.client.versions(STREAM)[0].version],
+            "blocked_seconds": sum(each > 0 for each in column("blocked_seconds")) == len(logged),
+            "patch_bytes": any(column("patch_bytes")),
+            "changed_fraction": 0 < max(column("changed_fraction"), default=0) <= 1,
+            "served_seconds": any(column("served_seconds")),
+            "serving_hosts": max(column("serving_hosts"), default=0) == len(self._cluster.hosts),
+            "sample_lag_max": column("sample_lag_max") == staleness,
+        }
+        for name, is_right in holds.items():
+            print(line := f"verl logged patchswarm/{name} as {[round(each, 3) for each in column(name)]}", flush=True)
+            self.failures += [] if is_right else [line]
 
 
 class SyncRun(_Run):
@@ -249,7 +273,7 @@ class AsyncRun(_Run):
         return share > 0.9
 
 
-def _chatml_tokenizer(model: Path, folder: Path) -> Path:
+def chatml_tokenizer(model: Path, folder: Path) -> Path:
     """Return the model's tokenizer. verl takes the tiny model for a Qwen, so it gets Qwen's end token and template."""
     if "<|im_end|>" in (tokens := (model / "tokenizer.json").read_text()):
         return model

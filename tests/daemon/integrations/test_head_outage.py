@@ -21,9 +21,9 @@ from patchswarm.daemon.client.errors import BarrierTimeoutError, NotRunningError
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import miles, openrlhf, slime
+from patchswarm.daemon.integrations.rank_publisher import numbers_of
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
-from patchswarm.daemon.integrations.verl_backend.actor import metrics_of, repeated_in
 from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
@@ -204,6 +204,6 @@ async def test_a_version_that_dies_with_the_head_is_published_again(cluster, mon
     assert (await publishing, acknowledged) == (4, [3, 4])
     await cluster.check(host, 4)
     assert publisher.last.ratio > 20
-    assert list(repeated_in(metrics_of(publisher.last))) == [3]
+    assert list(numbers_of(publisher.last)) == [3, 4]
     await cluster.check(host, await cluster.step(publisher))
     assert [each.version for each in host.driver.swarm.gossip.routes("s") if each.kind is Route.FULL] == [1]

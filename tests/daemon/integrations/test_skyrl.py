@@ -14,7 +14,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.single import until
+from support.local_service import STREAM
 
+from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.endpoint import RolloutError
 from patchswarm.integrations.skyrl import use_fleet
@@ -25,6 +27,9 @@ DEFAULTS = {
     "trainer.placement.colocate_all": False,
     "trainer.policy.model.lora.rank": 0,
     "trainer.fully_async.simulate_training": False,
+    "trainer.fully_async.enabled": False,
+    f"{ENGINE}.model_dtype": "bfloat16",
+    f"{ENGINE}.language_model_only": False,
     "generator.vision_language_generator": False,
     "generator.sampling_params.max_generate_length": 9,
     f"{ENGINE}.num_engines": 1,
@@ -74,7 +79,7 @@ async def fleet():
         return made
 
     async with RawTestServer(handle) as server:
-        state.client = client
+        state.client, state.address = client, f"127.0.0.1:{server.port}"
         yield state
 
 
@@ -170,9 +175,52 @@ def test_a_misspelled_option_is_refused_before_the_models_load():
         use_fleet(experiment(), "127.0.0.1:1", "policy", quantise_like="fp8")
 
 
-def test_settings_for_engines_that_skyrl_no_longer_starts_are_reported(caplog):
-    use_fleet(experiment({f"{ENGINE}.engine_init_kwargs": {"kv_cache_dtype": "fp8"}}), "127.0.0.1:1", "policy")
-    assert "kv_cache_dtype" in caplog.text
+def test_what_does_not_reach_the_hosts_is_reported(caplog):
+    use_fleet(experiment(), "127.0.0.1:1", "policy", engine_settings=True)
+    assert not caplog.messages
+    settings = {f"{ENGINE}.engine_init_kwargs": {"chat_template": "mine"}, f"{ENGINE}.speculative_config": {"n": 1}}
+    settings |= {f"trainer.fully_async.{name}": True for name in ("enabled", "clear_kv_cache_on_weight_sync")}
+    use_fleet(experiment(settings), "127.0.0.1:1", "policy", engine_settings=True)
+    assert "chat_template, speculative_config" in caplog.text
+    assert "--commit-mode quiesce" in caplog.text
+
+
+async def test_a_host_that_cuts_turns_short_is_named_once(fleet, caplog):
+    client = await fleet.client()
+    for limit, warnings in ((1, 0), (2, 1), (2, 1)):
+        await client.generate({"prompt_token_ids": [[1, 2]], "sampling_params": {"max_tokens": limit}})
+        assert caplog.text.count("cut a turn short at 3 tokens") == warnings
+
+
+async def test_the_logged_lag_is_that_of_the_oldest_turn_of_the_trajectories_that_are_trained_on(fleet):
+    made = use_fleet(experiment(trainer=(trainer := Trainer(None))), fleet.address, "policy")
+    client, trainer.cfg = made.get_inference_client(), made.cfg
+
+    class Worker:
+        def __init__(self):
+            self.publish_to_fleet = lambda *_: (range(fleet.version, fleet.version + 1), {})
+
+    async def step():
+        fleet.version += 1
+        await trainer.dispatch.save_weights_for_sampler()
+
+    async def generate(batch):
+        for each in batch["trajectory_ids"] * 2:
+            await client.generate({"prompt_token_ids": [[1]], "session_ids": [each.to_string()]})
+            await step()
+
+    trainer.generator.generate = generate
+    made.get_trainer().build_models(SimpleNamespace(__ray_actor_class__=Worker), None, None)
+    await step()
+    for uid, phase in (("dropped", "train"), ("a", "train"), ("a", "eval")):
+        ids = [SimpleNamespace(instance_id=uid, repetition_id=n, to_string=f"{uid}_{n}".__str__) for n in range(2)]
+        await trainer.generator.generate(
+            {"trajectory_ids": ids, "batch_metadata": SimpleNamespace(training_phase=phase)}
+        )
+    trainer.convert_to_training_input({}, ["a", "a"])
+    await step()
+    lags = {"samples": 2, "sample_lag_mean": 7.5, "sample_lag_max": 8}
+    assert trainer.all_metrics == {f"patchswarm/{name}": value for name, value in lags.items()}
 
 
 class Trainer:
@@ -180,6 +228,7 @@ class Trainer:
 
     def __init__(self, model):
         self.global_step, self.all_metrics, self.model = 0, {}, model
+        self.generator, self.convert_to_training_input = SimpleNamespace(generate=print), lambda *_: None
 
     def build_models(self, policy, _critic, _reference):
         worker = policy()
@@ -191,11 +240,12 @@ class Trainer:
         self.policy_model, self.dispatch = SimpleNamespace(async_run_ray_method=call), SimpleNamespace()
 
 
-def built(base, **options):
+def built(base, settings=None, **options):
     """Return a trainer with FP32 master weights, as FSDP holds them, and its client."""
     torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
     trainer = Trainer(transformers.AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32))
-    made = use_fleet(experiment({"trainer.policy.model.path": str(base)}, trainer), "127.0.0.1:1", **options)
+    settings = {"trainer.policy.model.path": str(base), **(settings or {})}
+    made = use_fleet(experiment(settings, trainer), "127.0.0.1:1", **options)
     trainer.cfg = made.cfg
     made.get_trainer().build_models(SimpleNamespace(__ray_actor_class__=object), None, None)
     return trainer, made.get_inference_client()
@@ -208,8 +258,23 @@ def test_each_weight_sync_publishes_the_policy_with_the_users_options(head, tmp_
         asyncio.run(trainer.dispatch.save_weights_for_sampler())
     assert (head.labels(), client.weight_version) == (["step 4", "step 5"], 2)
     assert trainer.all_metrics["patchswarm/version"] == 2
+    assert trainer.all_metrics["patchswarm/blocked_seconds"] > 0
     wide = [name for name, tensor in models.read_tensors(head.path()).items() if tensor.element_size() == 4]
     assert wide == ["model.norm.weight"]
+
+
+@pytest.mark.parametrize(("choice", "dtype"), [(True, "torch.float16"), (None, "torch.bfloat16")])
+def test_the_recipe_binds_the_engines_dtype_and_rounds_to_it_and_a_released_script_is_told(
+    head, tmp_path, caplog, choice, dtype
+):
+    models = pytest.importorskip("real_engines.models")
+    base = models.write_model(tmp_path / "base")
+    trainer, _ = built(base, {f"{ENGINE}.model_dtype": "float16"}, engine_settings=choice)
+    asyncio.run(trainer.dispatch.save_weights_for_sampler())
+    assert {str(each.dtype) for each in models.read_tensors(head.path()).values()} == {dtype}
+    signed = Declaration.decode(head.client.versions(STREAM)[0].engine_settings)
+    assert (signed.binding, signed.settings.dtype) == (bool(choice), "float16")
+    assert ("although the engines use float16" in caplog.text) == (not choice)
 
 
 @pytest.mark.parametrize("is_tied", [True, False])

@@ -57,9 +57,8 @@ ASYNC = """
 
 @pytest.fixture(scope="module")
 def cluster():
-    """Two hosts that serve an earlier run's weights. The model's own sampling defaults must not take effect."""
-    flags = shlex.split(re.search(r"patchswarm serve .*? -- (.*)", PAGE)[1])
-    with short_path() as root, run_cluster(root, flags) as cluster:
+    """Two hosts that serve an earlier run's weights with vLLM's default settings, and the model's own for sampling."""
+    with short_path() as root, run_cluster(root) as cluster:
         for name, seed in (("earlier", 1), ("model", 0)):
             defaults = {"do_sample": True, "top_k": 3, "repetition_penalty": 1.5, "max_new_tokens": 5}
             (write_model(root / name, seed=seed) / "generation_config.json").write_text(json.dumps(defaults))
@@ -121,6 +120,19 @@ class Job:
         self.turns, self.batches = self.journal("turns"), self.journal("batches")
         self.labels = {version: label for version, label in self._labels().items() if version not in self._earlier}
         assert "patchswarm/patch_bytes" in log.read_text(errors="replace")
+        self._check_metrics()
+
+    def _check_metrics(self):
+        """SkyRL's tracker got each step's publish, and the lag of the turns that the step trained on."""
+        print(*(logged := self.journal("metrics")), sep="\n")
+        assert [row["step"] for row in logged] == [batch["step"] for batch in self.batches]
+        for row in logged:
+            assert self.labels[row["version"]] == f"step {row['step']}"
+            lags = [row["version"] - 1 - turns[0]["start"] for step, turns in self.trained() if step == row["step"]]
+            assert (row["samples"], row["sample_lag_mean"], row["sample_lag_max"]) == (SAMPLES, mean(lags), max(lags))
+            assert min(row["blocked_seconds"], row["patch_bytes"], row["changed_fraction"]) > 0
+        assert any(row.get("served_seconds") for row in logged)
+        assert any(row.get("serving_hosts") in {1, 2} for row in logged)
 
     def journal(self, name):
         path = self.folder / f"{name}.jsonl"

@@ -9,8 +9,6 @@ from typing import Any
 
 import transformers
 
-from patchswarm.daemon.integrations.verl_backend.actor import metrics_of
-
 from ..cluster import STREAM
 from ..reports import report
 from ..run import EXAMPLE
@@ -42,7 +40,9 @@ class _Reporter(transformers.TrainerCallback):  # type: ignore[misc]
     def _report_update(self, step: int) -> None:
         self._publisher.flush()
         assert self._publisher.last is not None
-        report("on_update", step=step, stepped_s=self._stepped_s, metrics=metrics_of(self._publisher.last))
+        names = "version", "changed_fraction", "patch_bytes"
+        metrics = {f"patchswarm/{name}": getattr(self._publisher.last, name) for name in names}
+        report("on_update", step=step, stepped_s=self._stepped_s, metrics=metrics)
 
     def _rollout(self, prompts: list[Any]) -> Any:
         report("on_requests", count=len(prompts))

@@ -1,0 +1,52 @@
+"""Publish from one Ray worker of a trainer, whose driver has chosen the engine settings and logs the metrics."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ...protocol.dtypes import TORCH
+from ..client.engine_settings import Declaration
+from ..client.schemas import PublishResult
+from ..trainer.export.precision import HALVES, is_auto, main_dtype, tensors_in
+from ..trainer.publisher import Publisher, declarer_of
+from ..trainer.retry import first_number
+from .settings import global_rank, publisher_for
+
+Report = tuple[range, dict[str, float]]
+"""The numbers of the latest finished publish, and the metrics since the last report."""
+
+
+class RankPublisher:
+    """A rank's publisher and its `options` for `publish_model`. `base` is the checkpoint that the job began with."""
+
+    def __init__(
+        self, publisher: Publisher, base: Path | None, options: Mapping[str, Any], declaration: Declaration, opt_in: str
+    ) -> None:
+        self.publisher, self.options = publisher_for(publisher, awaits_copy=True), dict(options)
+        declarer = declarer_of(publisher)
+        declarer.declaration, declarer.opt_in = declaration, opt_in
+        self._is_first = global_rank() == 0
+        if self._is_first:
+            publisher.metrics.watch()
+        # The frameworks round their master weights once, to the engines' dtype.
+        served = declaration.settings.dtype
+        if served and is_auto(options.get("dtype", "auto")) and not options.get("quantize_like"):
+            stored = main_dtype(tensors_in(base)) or ""
+            if stored in HALVES and TORCH[stored] != served:
+                if declaration.binding:
+                    self.options["dtype"] = served
+                elif self._is_first:
+                    message = "the weights are rounded to the base checkpoint's %s, although the engines use %s: set %s"
+                    logging.getLogger("patchswarm").warning(message, TORCH[stored], served, opt_in)
+
+    def report(self) -> Report:
+        """Return what the driver needs after a publish. Only rank 0 has metrics."""
+        return numbers_of(self.publisher.last), self.publisher.metrics.collect() if self._is_first else {}
+
+
+def numbers_of(result: PublishResult | None) -> range:
+    """Return each version that holds a publish's weights. After an outage there can be several; see `first_number`."""
+    return range(first_number(result), result.version + 1) if result else range(0)
