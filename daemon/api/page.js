@@ -95,6 +95,7 @@ function assess(host) {
   }
   if (behind === Infinity) return result(1, "wait", "no version yet");
   if (behind) return result(1, behind > 1 ? "bad" : "wait", `${behind} behind, ${host.lag ? "fetching" : "loading"}`);
+  if (host.warning) return result(2, "wait", host.warning, `${group}, with a warning`);
   if (engine || host.role === "worker") return result(4, "good", "current");
   return result(3, "good", host.source === "record" ? "committed, engine unknown" : "committed, no gateway");
 }

@@ -151,6 +151,16 @@ class BarrierTimeoutError(LocalError):
     exit = Exit.TIMEOUT
 
 
+class SettingsRefusedError(LocalError):
+    """All hosts contradict the declared engine settings. `context` is the `BarrierResult` as JSON."""
+
+    slug = "settings-refused"
+    title = "No host has the declared engine settings"
+    status = 409
+    remedy = "restart the engines with the declared settings, or declare others; see 'patchswarm fleet'"
+    exit = Exit.REFUSED
+
+
 class LoadInFullError(LocalError):
     """No delta leads from one version to the other: tensors came, went or changed, or a delta would not be smaller."""
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -23,7 +23,7 @@ from ..telemetry.phases import USUALLY_BRIEF_S, phase
 from .constraint import Constraint
 from .core.events import Confirmed, Cut, Diagnosed, Draining, Event, Log, handle
 from .core.state import Fault, GatewayState
-from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, UpdatePendingError
+from .errors import EngineSettingsError, EngineUnavailableError, GatewayError, GatewayStoppingError, UpdatePendingError
 from .version_policy import Applied, Order
 
 _log: Final = structlog.get_logger(__name__)
@@ -90,6 +90,16 @@ class Update:
         return stream == self.stream and not constraint.satisfied_by(self.order[1])
 
 
+class Screen(Protocol):
+    """Keeps a stream's requests from an engine that lacks its declared settings."""
+
+    def observe(self) -> None:
+        """Take note of the state after an event."""
+
+    def refusal(self, stream: str) -> EngineSettingsError | None:
+        """Return the error for a stream's requests, if they must not run."""
+
+
 class AdmissionGate:
     """Tracks the running and waiting requests. `state` says what they may get, and `dispatch` changes it."""
 
@@ -98,6 +108,7 @@ class AdmissionGate:
         self.updates: dict[str, Update] = {}
         self.stopping = False
         self.admitted = 0
+        self.screen: Screen | None = None
         self._inside: set[Admission] = set()
         self._waiting: dict[object, tuple[str, Constraint]] = {}
         self._labels: dict[tuple[str, int], str] = {}
@@ -124,6 +135,8 @@ class AdmissionGate:
                     self.changed()
                 case "admit" | "wake":
                     self._wake_tasks()
+        if self.screen:
+            self.screen.observe()
         if isinstance(event, Confirmed) and event.applied:
             self._labels.pop(key := (event.stream, event.applied.version), None)
             self._labels[key] = event.applied.label
@@ -133,6 +146,10 @@ class AdmissionGate:
     def applied(self, stream: str) -> Applied | None:
         """The weights of a stream that the engine has confirmed."""
         return found.applied if (found := self.state.streams.get(stream)) else None
+
+    def refusal(self, *streams: str) -> EngineSettingsError | None:
+        """Return the error for a request that uses these streams, if the engine's settings forbid it."""
+        return next(filter(None, map(self.screen.refusal, streams)), None) if self.screen else None
 
     def all_applied(self) -> list[Applied]:
         """Every stream's weights in the engine, in a fixed order."""
@@ -208,16 +225,30 @@ class AdmissionGate:
 
     # -- entering -------------------------------------------------------------------------------------------
 
-    async def enter(self, stream: str, constraint: Constraint, patience: Patience, *, attempts: int = 1) -> Admission:
+    async def enter(
+        self,
+        stream: str,
+        constraint: Constraint,
+        patience: Patience,
+        *,
+        attempts: int = 1,
+        vet: Callable[[], None] | None = None,
+        also: Sequence[str] = (),
+    ) -> Admission:
         """Enter as soon as the weights of `stream` satisfy the constraint, within the patience for it, in seconds.
 
         Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown,
         GatewayStoppingError, or UpdatePendingError. `attempts` is how many times a router tries the request.
+        `vet` is called after each change, and raises to refuse the request. Raises EngineSettingsError if the engine
+        lacks the settings of `stream`, or of one that a batch `also` uses.
         """
         arrived_s, own_s, task = time.monotonic(), (constraint.wait_s or 0.0) / attempts, asyncio.current_task()
         assert task is not None
+        screened_s = math.inf
         try:
             while not self.stopping:
+                if vet:
+                    vet()
                 known, applied, held_by = self.state.streams.get(stream), self.applied(stream), None
                 if (why := self.blocked) and self.state.awaits_first_check and not constraint.is_empty:
                     # Without a constraint, it would only have waited for the engine's start-up weights.
@@ -225,6 +256,12 @@ class AdmissionGate:
                 elif why:
                     # Only a start is waited for. Without a version or a time, a request is better off elsewhere.
                     limit_s = (own_s if constraint.is_empty else patience(constraint, None)) if self.restarting else 0
+                elif refusal := self.refusal(stream, *also):
+                    screened_s = min(screened_s, time.monotonic())
+                    if (left_s := screened_s + refusal.patience_s - time.monotonic()) <= 0:
+                        raise refusal
+                    await within(left_s, self._changed.wait())
+                    continue
                 elif self._holds or "trainer" in self.state.holds:
                     await self._changed.wait()
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience

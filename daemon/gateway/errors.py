@@ -146,6 +146,23 @@ class EngineFailedError(EngineUnavailableError):
         return super().headers | {RAN_HEADER: "true"}
 
 
+class EngineSettingsError(GatewayError):
+    """The engine is not known to have the settings that the stream declares. Routers retry 503 elsewhere."""
+
+    remedy = "restart the engine with the declared settings, or use another host"
+    status = 503
+    retry_after_s = 1
+
+    def __init__(
+        self, message: str, *, remedy: str | None = None, patience_s: float = 0.0, is_final: bool = False
+    ) -> None:
+        super().__init__(message, remedy=remedy)
+        self.patience_s = patience_s
+        """How long a request should wait for the check to end."""
+        self.is_final = is_final
+        """Whether it lasts until somebody changes the engine's flags or the declaration."""
+
+
 class WeightVersionMovedError(GatewayError):
     """The request was cancelled by a weight update."""
 
@@ -160,6 +177,20 @@ class UpdatePendingError(GatewayError):
     remedy = "try again, or use another gateway"
     status = 503
     retry_after_s = 1
+
+
+class HostHeldError(GatewayError):
+    """A router sent a held gateway a request that does not name its version. Routers retry 503 elsewhere."""
+
+    remedy = "ask for it with exact_version, or use another gateway"
+    status = 503
+    retry_after_s = 1
+
+
+class HoldRefusedError(GatewayError):
+    """The engine cannot be held at a version."""
+
+    status = 409
 
 
 class GatewayStoppingError(GatewayError):

@@ -29,7 +29,7 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
     streams: dict[str, ServedVersion | None] = dict.fromkeys(each.stream for each in status.streams)
     refusals = {}
     for each in status.streams:
-        if each.applied is not None and not blocked:
+        if each.applied is not None and not (blocked or each.settings_problem):
             method = methods.get((each.stream, each.applied.version), "")
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
             if not method and each.state == "resuming":  # loaded, but the engine has not resumed yet
@@ -47,10 +47,12 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
         problem=problem(status.faults),
         problems={each.stream: problem(each.reasons) for each in status.streams if each.reasons != status.faults},
         refusals=refusals,
+        held={each.stream: each.hold for each in status.streams if each.hold is not None},
         worker=status.engine == "none",
         restarting=status.restarting,
         turn=status.turn,
         check=status.check,
+        settings=status.settings,
     )
 
 
@@ -58,6 +60,7 @@ async def _register(client: AsyncClient, name: str, current: Registration) -> No
     """A daemon of an earlier release refuses the fields that it does not know, and names them."""
     later: dict[str, Any]
     for later in (
+        {"held": {}, "settings": {}},
         {"calls": []},
         {"problems": {}, "check": None},
         {"turn": None, "restarting": False},

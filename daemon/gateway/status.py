@@ -9,6 +9,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from ...protocol.wire.manifest import CheckResult, Reload
+from ...protocol.wire.reports import SettingsReport
 from ..client.fleet import Turn
 from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
@@ -54,6 +55,10 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     state: str = "idle"
     reasons: list[str] = []
     """Why it is not ready: the engine's reasons, the model's and its own, but no other adapter's."""
+    hold: int | None = None
+    """The version at which it is held. It then has no lag."""
+    settings_problem: str = ""
+    """The one of `reasons` that concerns the settings that this stream declares. It reaches no other stream."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +100,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """How many data-parallel ranks a request can choose from."""
     check: CheckResult | None = None
     """What the engine's own delta checks have found."""
+    settings: dict[str, SettingsReport] = {}
+    """By stream, what the fleet is told of the engine's settings."""
 
     @property
     def faults(self) -> list[str]:
@@ -125,7 +132,11 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         shared = [state.blocked, *(why for each in streams if not each.adapter for why in each.reasons)]
         stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover)
         reasons = _distinct(*shared, *(why for each in streams for why in each.reasons), holding, stopping)
-        streams = [msgspec.structs.replace(s, reasons=_distinct(*shared, *s.reasons, stopping)) for s in streams]
+        reasons = _distinct(*(each.settings_problem for each in streams), *reasons)
+        streams = [
+            msgspec.structs.replace(each, reasons=_distinct(each.settings_problem, *shared, *each.reasons, stopping))
+            for each in streams
+        ]
         updates = [first, state.model, *state.streams.values()]
         return cls(
             ready=not reasons,
@@ -151,6 +162,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             turn=mover.turn(),
             layout=mover.loader.layout,
             check=mover.loader.shared_check.result,
+            settings={each.stream: mover.settings.report(each.stream) for each in streams},
             replicas=mover.context.engine.ranks,
         )
 
@@ -183,6 +195,9 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
     lag_s = max(status.lag_s if status else 0.0, follower.waiting_s(applied))
     unknown = follower.failure and f"its lag is unknown: {follower.failure}"
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
+    if stream.hold is not None:
+        lag, lag_s, stale = 0, 0.0, ""
+    refusal = None if mover.state.blocked else mover.settings.refusal(stream.name)
     return StreamInfo(
         stream=stream.name,
         adapter=stream.adapter,
@@ -191,8 +206,10 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
         head=status.head.version if status and status.head else None,
         lag=lag,
         lag_s=lag_s,
+        hold=stream.hold,
         on_its_way=follower.on_its_way(),
         refusal=mover.refusal(follower),
         state=stream.phase.value,
+        settings_problem=refusal.args[0] if refusal else "",
         reasons=stream.reasons(stale if applied else follower.failure, is_blocked=bool(mover.state.blocked)),
     )

@@ -16,8 +16,8 @@ from ...protocol.gossip.barrier import AwaitedRouters, Quorum, recheck_s, tally
 from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
-from ...protocol.wire.reports import Order, Role, StreamReport, gateway_id
-from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
+from ...protocol.wire.reports import MAX_GATEWAYS, GatewayReport, Order, Role, StreamReport, gateway_id
+from ..client.errors import BarrierTimeoutError, InvalidRequestError, SettingsRefusedError, UnknownStreamError
 from ..client.fleet import (
     BarrierResult,
     Controllers,
@@ -30,6 +30,7 @@ from ..client.fleet import (
     Until,
     Vouches,
 )
+from ..client.schemas import HoldInfo
 from ..config.schema import Node
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
@@ -37,6 +38,7 @@ from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
 from ..tunnel.dialer import LocalGateway
 from .control_rights import ControlRights, controllers
+from .fleet_settings import REFUSED_S, FleetSettings, all_refuse, refusing, summary
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
@@ -75,9 +77,11 @@ class FleetService:
         host = config.addresses[0].rpartition(":")[0] if config.addresses else socket.gethostname()
         self._gateways = GatewayRegistry(host, self._since_commit_ms)
         self.served = ServedStreams()
+        self.stored_holds: Callable[[str], list[HoldInfo]] = lambda _stream: []
         self._publishes: dict[str, tuple[Order, int]] = {}
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
+        self._refusals: dict[str, tuple[Order, float]] = {}  # stream -> a version that all hosts refuse, and since when
         self._awaited_routers = AwaitedRouters()
         self._rights = ControlRights(driver, identity)
         self._vouching = Vouching(driver, driver.catalog)
@@ -153,6 +157,9 @@ class FleetService:
         local, replica = self._gateways.of(stream), self._replicas.get(stream)
         gateways = tuple(each for each in local if not each.is_aside)
         aside = tuple(each for each in local if each.is_aside)
+        if not local and self._expects_gateway(stream):  # training does not wait for a held engine that is down
+            held = {each.version for each in self.stored_holds(stream) if each.version is not None}
+            aside = tuple(GatewayReport("", None, "no gateway", held_at=each) for each in sorted(held)[:MAX_GATEWAYS])
         if self._owns(stream) or (self._is_head and stream not in self._gossip.streams):
             role = Role.PUBLISHER
         elif not (local or self._driver.swarm.follows(stream)):
@@ -214,7 +221,8 @@ class FleetService:
     ) -> BarrierResult:
         """Wait until a quorum has `version` or a later one, in the latest version's epoch.
 
-        None means the latest version. The stream need not exist yet. Raises BarrierTimeoutError or InvalidRequestError.
+        None means the latest version. The stream need not exist yet. Raises BarrierTimeoutError, SettingsRefusedError
+        or InvalidRequestError.
         """
         try:
             check_stream_name(stream)
@@ -231,7 +239,8 @@ class FleetService:
             if until == "serving" and not count.met and latest and (epoch, version) <= latest:
                 self._tree.await_version(stream, (epoch, version), time.monotonic())
             left_s = deadline_s - time.monotonic()
-            if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
+            is_futile = until == "serving" and self._is_refused(stream, hosts, (epoch, version))
+            if count.met or is_futile or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
             await self._next_update(len(hosts), left_s if 0 < left_s < _POLL_S else _POLL_S)
         result = BarrierResult(
@@ -242,14 +251,28 @@ class FleetService:
             reached=len(count.reached),
             total=len(count.reached) + len(count.stragglers),
             stragglers=fleet_hosts(count.stragglers, self._published(stream), routers),
+            refused=fleet_hosts(refusing(hosts), self._published(stream)) if until == "serving" else [],
         )
         if count.met:
             return result
+        if is_futile:
+            why = "; ".join([f"no host can serve version {version} of {stream}", *summary(result.refused)])
+            raise SettingsRefusedError(why, **msgspec.to_builtins(result))
         known = self._streams()
         others = f"; the cluster has only {', '.join(known)}" if known and result.stream not in known else ""
+        if held := sum(each.online and each.held_at is not None for each in hosts):
+            others += f"; held hosts do not count, and there {'is' if held == 1 else 'are'} {held}"
         raise BarrierTimeoutError(
             timeout_message(result, latest[1] if latest else None) + others, **msgspec.to_builtins(result)
         )
+
+    def _is_refused(self, stream: str, hosts: list[HostState], target: Order) -> bool:
+        """Return whether all hosts have refused the latest version for a while. A barrier comes as many short polls."""
+        before, latest = self._refusals.pop(stream, None), self._latest(stream)
+        if latest is None or not all_refuse(hosts, latest):
+            return False
+        _, since_s = self._refusals[stream] = before if before and before[0] == latest else (latest, time.monotonic())
+        return target <= latest and time.monotonic() >= since_s + REFUSED_S
 
     def turns(self, stream: str) -> FleetTurns:
         """List a stream's engines from the node records. Every engine asks, which would be too many observers."""
@@ -275,8 +298,9 @@ class FleetService:
 
     def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
         epoch, latest = self._latest(stream) or (None, None)
-        listed = fleet_hosts(hosts, self._published(stream), self._routers(stream))
-        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed)
+        settings = FleetSettings(hosts, self._driver.view.engine_settings(stream))
+        listed = fleet_hosts(hosts, self._published(stream), self._routers(stream), settings)
+        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed, warnings=summary(listed))
 
     def _routers(self, stream: str) -> list[RouterState]:
         """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""

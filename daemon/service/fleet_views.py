@@ -6,10 +6,11 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from ...protocol.gossip.fleet_table import HostState, RouterState
+from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.ids import short
 from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role
 from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
+from .fleet_settings import FleetSettings, printable, summary
 
 _NAMED: Final = 20
 
@@ -23,14 +24,20 @@ def shortened(problem: str) -> str:
 
 
 def fleet_hosts(
-    hosts: Iterable[HostState], published: Sequence[Order], routers: Sequence[RouterState] = ()
+    hosts: Iterable[HostState],
+    published: Sequence[Order],
+    routers: Sequence[RouterState] = (),
+    settings: FleetSettings | None = None,
 ) -> list[FleetHost]:
     """Describe hosts, sorted by site and name. `published` lists the stream's versions in ascending order."""
-    described = (_host(each, published, routers) for each in hosts)
+    settings = settings or FleetSettings()
+    described = (_host(each, published, routers, settings) for each in hosts)
     return sorted(described, key=lambda each: (each.site, each.name, each.node))
 
 
-def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterState]) -> FleetHost:
+def _host(
+    host: HostState, published: Sequence[Order], routers: Sequence[RouterState], settings: FleetSettings
+) -> FleetHost:
     def lag(order: Order | None) -> int | None:
         return None if order is None else len(published) - bisect_right(published, order)
 
@@ -51,6 +58,8 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
     gateways = (*report.gateways, *report.aside)
     problems = [report.problem, *(each.problem for each in gateways)]
     problems += [_unreachable(router) for each in report.gateways if is_ready(each) and (router := missed_by(each))]
+    verdicts = [settings.of(each) for each in gateways]
+    unreported = [settings.of(None)] if host.source is Source.RECORD and report.role is Role.ROLLOUT else []
     return FleetHost(
         name=host.name or next(iter(host.record.addresses), short(host.node)),
         node=host.node.hex(),
@@ -75,13 +84,16 @@ def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterS
                 restarting=host.online and each.serving is None and each.method == RESTART,
                 reloading=host.online and each.method == RELOAD,
                 held_at=each.held_at,
+                settings=verdict,
+                settings_note=note,
             )
-            for each in gateways
+            for each, (verdict, note) in zip(gateways, verdicts, strict=True)
         ],
         problem=next(filter(None, problems), ""),
         seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},
         release="older" if host.release == "" else host.release,
         held_at=host.held_at,
+        warning=next((note for verdict, note in verdicts + unreported if note and verdict != "refused"), ""),
         awaited_folder=host.call.folder if host.call and not lag(host.call.latest) else "",
     )
 
@@ -100,13 +112,13 @@ def timeout_message(result: BarrierResult, latest: int | None) -> str:
     )
     if latest is None or latest < result.version:
         text += "; nothing is published in this stream" if latest is None else f"; the latest version is {latest}"
-    if not result.total:
-        text += "; no rollout host that follows it is online, or all are held"
+    if not (result.total or result.refused):
+        text += "; no rollout host that follows it is online"
     if result.stragglers:
         text += "; stragglers: " + ", ".join(_straggler(each, result.until) for each in result.stragglers[:_NAMED])
     if len(result.stragglers) > _NAMED:
         text += f" and {len(result.stragglers) - _NAMED} more"
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return printable("; ".join([text, *summary(result.refused)]))
 
 
 def _straggler(host: FleetHost, until: Until) -> str:

@@ -11,6 +11,7 @@ from ...client.errors import (
     BarrierTimeoutError,
     ForbiddenError,
     InvalidRequestError,
+    SettingsRefusedError,
     UnavailableError,
     UnknownStreamError,
 )
@@ -116,7 +117,7 @@ class FleetEndpoints:
                 BarrierQuery,
                 Nothing,
                 BarrierResult,
-                problems=(BarrierTimeoutError, InvalidRequestError),
+                problems=(BarrierTimeoutError, SettingsRefusedError, InvalidRequestError),
             ),
             Endpoint(
                 "GET",

@@ -52,7 +52,7 @@ def _row(host: FleetHost) -> list[str]:
         unknown if host.serving is None else str(host.serving),
         ",".join(each.url for each in host.gateways) or unknown,
         f"{format_duration(host.last_contact_s)} ago",
-        ", ".join(filter(None, [*_holds(host), _state(host)])),
+        ", ".join(filter(None, [*_holds(host), _state(host), host.warning if host.online else ""])),
     ]
 
 
@@ -76,7 +76,9 @@ def _state(host: FleetHost) -> str:
         return "loading" if any(each.serving != each.held_at for each in host.gateways) else ""
     if host.lag != 0:
         return "no version yet" if host.lag is None else f"{host.lag} behind"
-    return "loading" if any(each.lag != 0 and each.held_at is None for each in host.gateways) else "current"
+    if any(each.lag != 0 and each.held_at is None for each in host.gateways):
+        return "loading"
+    return "" if any(each.settings == "differs" for each in host.gateways) else "current"
 
 
 @click.command()

@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING
 import click
 
 from ...config.home import Home, read_token
-from ...errors import ConfigError
+from ...errors import ConfigError, LocalError
 from .. import completers, console, options
 from ..connect import client_of
 from . import wording
 
 if TYPE_CHECKING:
+    from ...client.client import Client
     from ...client.schemas import PeerStatus, StreamStatus, VersionInfo
 
 _DOUBTS_SHOWN_S = 24 * 3600
+_SMALL_FLEET = 32
 
 
 @click.command()
@@ -38,12 +40,15 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
 
         watch(client, as_json=as_json)
     streams, peers, node = client.streams(), client.peers(), client.node()
+    # Each node that asks gets all hosts' reports for minutes, so in a large fleet only the publisher does.
+    is_small = sum(peer.online for peer in peers) <= _SMALL_FLEET
+    warnings = [*node.warnings, *_fleet_warnings(client, [s.stream for s in streams if s.publisher or is_small])]
     if as_json:
-        found = {"streams": streams, "peers": peers, "problems": node.problems, "warnings": node.warnings}
+        found = {"streams": streams, "peers": peers, "problems": node.problems, "warnings": warnings}
         console.print_json(found | ({"fence": node.fence} if node.fence else {}))
         return
     _print_problems(node.problems)
-    for warning in node.warnings:
+    for warning in warnings:
         click.echo(f"warning: {console.printable(warning)}")
     if streams:
         _print_streams(streams)
@@ -53,6 +58,20 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
         click.echo(f"fence: {console.printable(node.fence)}")
     click.echo()
     _print_peers(peers)
+
+
+def _fleet_warnings(client: Client, streams: list[str]) -> list[str]:
+    """Ask for several streams at a time, because the first query of each waits for the hosts."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    def ask(stream: str) -> list[str]:
+        try:
+            return [f"{stream}: {line}" for line in client.fleet(stream).warnings]
+        except LocalError:  # the stream has no version yet, or the daemon has no such route
+            return []
+
+    with ThreadPoolExecutor(32) as pool:
+        return [line for lines in pool.map(ask, streams) for line in lines]
 
 
 @click.command("status-page")
@@ -166,6 +185,9 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     ]
     console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
     for s in streams:
+        for hold in (each for each in s.holds if each.version is not None):
+            facts = f"{s.stream}: an engine is held at {hold.version}", hold.problem
+            click.echo(console.printable(": ".join(filter(None, facts))))
         if s.files:
             click.echo(f"{s.stream}: {wording.files(s.files)}")
         if s.baseline:

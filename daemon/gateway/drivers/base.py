@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
+from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import Command, Describe, ErrorKind, Reply, decisive_failure
 from ...engines.probe_log import marked
 from ...engines.refused_options import refusal
@@ -27,6 +28,7 @@ from .routes import Routes
 CONTROL_S: Final = 30.0
 """Longest wait for a call that the engine's HTTP server answers without its workers."""
 PROBE_S: Final = 5.0
+_REVEAL_S: Final = 120.0
 MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
 """The checksums of 64 ranks with 3,000 tensors each take half of this."""
 MAX_SAID: Final = 300
@@ -191,6 +193,10 @@ class Engine(Protocol):
     async def condition(self) -> Condition:
         """Return whether the engine is awake. Raises EngineError for a set-up that no gateway can update."""
         return Condition()
+
+    async def actual_settings(self) -> ActualSettings:
+        """Return the settings that change the engine's results, as far as it reveals them."""
+        return ActualSettings(self.name)
 
     async def base_model(self) -> str:
         """Return the folder or repository that the engine started with, or "" if unknown."""
@@ -374,6 +380,15 @@ class HttpEngine(Engine):
             return await self.table(method, path, body)
         except EngineRefusedError as error:
             if error.unauthorized or (error.failed and not path.startswith("/server_info")):
+                raise
+            return {}
+
+    async def _revealed(self, path: str) -> dict[str, Any]:
+        """GET a JSON object, or {} if the engine has no such route. A slow answer says nothing about its health."""
+        try:
+            return await self.table("GET", path, timeout_s=_REVEAL_S)
+        except EngineRefusedError as error:
+            if error.status not in {404, 405, 501}:
                 raise
             return {}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import uuid
 from collections.abc import Collection, Mapping
@@ -9,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import METHOD, Command, Reply
 from ...engines.sglang.releases import SUPPORTED
 from ..errors import InvalidRequestError
@@ -32,6 +34,7 @@ from .base import (
 )
 from .limits import Work
 from .routes import SGLANG
+from .server_info import sglang_settings
 
 FLUSH_S: Final = 10.0
 
@@ -105,6 +108,14 @@ class SglangEngine(PluginEngine):
     async def set_version(self, version: int) -> None:
         """POST /update_weight_version."""
         await self.table("POST", "/update_weight_version", {"new_version": str(version), "abort_all_requests": False})
+
+    async def actual_settings(self) -> ActualSettings:
+        """GET /server_info, and /v1/models for a context that no option has set."""
+        info, context = await self._revealed("/server_info"), None
+        if info.get("context_length", 0) is None:
+            with contextlib.suppress(LookupError, TypeError):
+                context = (await self._revealed("/v1/models"))["data"][0]["max_model_len"]
+        return await asyncio.to_thread(sglang_settings, info, context)
 
     async def base_model(self) -> str:
         """Read the launch arguments, and remember the served model name from them."""

@@ -5,6 +5,7 @@ Needs VLLM_SERVER_DEV_MODE=1, and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True for adap
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 from collections.abc import Collection, Mapping
@@ -12,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.tensor_names import is_wrapped
 from ..response_stamp import Members, encode
@@ -32,6 +34,7 @@ from .base import (
 )
 from .limits import Work
 from .routes import VLLM
+from .server_info import vllm_settings
 
 _ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
 _ABORTS_PER_RANK: Final = 4
@@ -160,6 +163,10 @@ class VllmEngine(PluginEngine):
     async def set_version(self, version: int) -> None:
         """POST /update_weight_version."""
         await self.table("POST", "/update_weight_version", {"new_version": str(version)})
+
+    async def actual_settings(self) -> ActualSettings:
+        """GET /server_info, which has the config and the environment of the API server."""
+        return await asyncio.to_thread(vllm_settings, await self._revealed("/server_info?config_format=json"))
 
     async def base_model(self) -> str:
         """Return the first model's `root` in /v1/models, which reloads do not change."""

@@ -73,6 +73,7 @@ class MemoryDaemon:
         proven: bool = True,
         keep: bool = True,
         label: str = "",
+        engine_settings: str = "",
     ) -> None:
         """Commit a version; `keep`: older ones can be leased still."""
         path = self.slots / stream / f"v{version}"
@@ -87,6 +88,7 @@ class MemoryDaemon:
             proven=proven,
             path=None if self.rebuilt else str(path),
             on_demand=bool(self.rebuilt),
+            engine_settings=engine_settings,
         )
         async with self.changed:
             book = self.books.setdefault(stream, Book())

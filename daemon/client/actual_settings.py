@@ -1,0 +1,84 @@
+"""Compare a running engine's settings with a declaration, and encode them for the fleet's reports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final
+
+from ...protocol.errors import MessageError
+from ...protocol.wire.reports import MAX_TEXT
+from ...protocol.wire.serialization import pack, unpack
+from .engine_settings import SETTINGS, Declaration, Value, flag_of
+
+COMPARED: Final = (
+    *("logprobs_mode", "sampling_defaults", "dtype", "max_model_len", "fp32_head", "fp32_router", "kv_cache_dtype"),
+    *("mamba_state_dtype", "model_impl", "language_model_only", "routed_experts", "indexer_topk", "sampling_mask"),
+    *("deterministic", "matmul_fallback", "deep_gemm", "strict_tool_calling"),
+    *("rope_type", "rope_factor", "rope_original_len", "rope_theta", "quantization"),
+)
+"""The settings in which engines should not differ. Reports have their values in this order, so only append."""
+OVERRIDDEN: Final = "overridden:"
+"""Followed by a digest, the value of `sampling_defaults` on a host that sets some of them itself."""
+_MAX_WORD: Final = 20
+
+
+@dataclass(frozen=True)
+class ActualSettings:
+    """What an engine has revealed of its settings, under the names of `EngineSettings`."""
+
+    engine: str
+    values: Mapping[str, Value] = field(default_factory=dict)
+    equivalents: frozenset[tuple[str, Value]] = frozenset()
+    """Other values with which this engine would do the same."""
+    hint: str = ""
+    """Why values are missing, or how to get them."""
+
+    def beside(self, declaration: Declaration) -> dict[str, Value]:
+        """Return the values, with the declared one in place of each that is equivalent to it."""
+        return {**self.values, **dict(declaration.settings.given().items() & self.equivalents)}
+
+    def contradiction(self, declaration: Declaration) -> str:
+        """Name the flags that contradict a declaration, or return ""."""
+        given, names = declaration.settings.given(), declaration.settings.contradicted_by(self.beside(declaration))
+        wanted = ", ".join(self.flag(name, given[name]) for name in names)
+        found = ", ".join(self.flag(name, self.values[name]) for name in names)
+        return wanted and f"the stream declares {wanted}, but the engine has {found}"
+
+    def gap(self, declaration: Declaration) -> str:
+        """Say which declared settings cannot be checked, or return ""."""
+        if not self.values:
+            return "the engine does not report its settings" + (self.hint and f": {self.hint}")
+        given, known = declaration.settings.given().items(), self.beside(declaration)
+        if flags := [
+            self.flag(name, each) for name, each in given if name not in known and SETTINGS[name].on(self.engine)
+        ]:
+            return f"the engine does not report whether it has {', '.join(flags)}" + (self.hint and f": {self.hint}")
+        return f"this host's release does not know {', '.join(declaration.unknown)}" if declaration.unknown else ""
+
+    def flag(self, name: str, value: Value) -> str:
+        """Spell a value as this engine's option."""
+        if name == "quantization":
+            return f"--quantization {value}" if value else "no --quantization"
+        if str(value).startswith(OVERRIDDEN):
+            option = "--override-generation-config" if self.engine == "vllm" else "--preferred-sampling-params"
+            return f"{option} (digest {str(value).removeprefix(OVERRIDDEN)})"
+        return flag_of(self.engine, name, value)
+
+    def encode(self) -> bytes:
+        """Return `SettingsReport.values`."""
+        values = (self.values.get(name) for name in COMPARED)
+        data = pack([self.engine, *(each[-_MAX_WORD:] if isinstance(each, str) else each for each in values)])
+        return data if self.values and len(data) <= MAX_TEXT else b""
+
+    @staticmethod
+    @lru_cache(maxsize=256)
+    def decode(data: bytes) -> ActualSettings:
+        """Read another host's `encode`. What is malformed has no values."""
+        try:
+            engine, *values = unpack(data, list[Value | None]) or [""]
+        except MessageError:
+            return ActualSettings("")
+        named = zip(COMPARED, values, strict=False)  # another release may have more or fewer
+        return ActualSettings(str(engine), {name: value for name, value in named if value is not None})

@@ -1,0 +1,196 @@
+"""Read the engine's settings, and refuse the requests of each stream whose binding declaration they contradict.
+
+Invariant: a request is judged at its admission, by the newest declaration that the gateway knows, and by what was read
+since the engine could last have been replaced. A refusal is no fault of the engine: updates go on, so that it can serve
+as soon as the declaration changes, and so do the other streams.
+
+Locking: none. A reading is abandoned when the engine may have been replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Final
+
+import structlog
+
+from .....protocol.backoff import doubled
+from .....protocol.wire.reports import MAX_TEXT, SettingsReport
+from ....client.actual_settings import ActualSettings
+from ....client.engine_settings import Declaration, Value
+from ....runtime.threads import first
+from ...core.state import Fault
+from ...drivers.base import EngineError, EngineRefusedError
+from ...errors import EngineSettingsError
+from ...version_policy import Order
+from ..context import UpdateContext
+
+_log: Final = structlog.get_logger(__name__)
+
+_SETTLE_S: Final = 3.0
+"""By then, `serve` has begun a restart if that ends a contradiction."""
+_READ_S: Final = 30.0
+"""How long a request waits for a reading. vLLM's first answer takes seconds."""
+_BROKEN_S: Final = 300.0
+"""An engine that answers only with errors for so long cannot tell. vLLM's route always fails without pip and uv."""
+_MAX_RETRY_S: Final = 15.0
+_MESSAGES: Final = {
+    "refused": "refusing the stream's requests",
+    "differs": "the engine's settings are not the declared ones",
+    "unchecked": "cannot check the declared settings",
+}
+
+
+class SettingsCheck:
+    """One engine's settings, and their verdict for each stream. It is the gate's `screen`."""
+
+    def __init__(self, context: UpdateContext) -> None:
+        self.note = ""
+        """Why a supervisor runs the engine without the declared settings."""
+        self._context, self._gate, self._state = context, context.gate, context.gate.state
+        self._found = ActualSettings(context.engine.name)
+        self._is_fresh = False
+        self._failure = ""
+        self._outdated = asyncio.Event()
+        self._loaded: set[str] = set()
+        self._verdicts: dict[str, tuple[Declaration, ActualSettings, tuple[str, str]]] = {}
+        self._refused_since_s: dict[str, tuple[Declaration, float]] = {}
+
+    @property
+    def actual(self) -> Mapping[str, Value] | None:
+        """The running engine's values, or None until they have been read."""
+        return self._found.beside(self.declaration()) if self._is_fresh else None
+
+    def declaration(self, stream: str = "") -> Declaration:
+        """Return the declaration of a stream's newest version, or of its held one. The default is the model's."""
+        return self._declared(stream or self._state.model.name)[1]
+
+    def _declared(self, stream: str) -> tuple[Order, Declaration]:
+        follower = self._context.followers.get(stream)
+        if follower is None or follower.status is None:
+            return (0, 0), Declaration.decode("")
+        if held := follower.hold_target:
+            return (held.epoch, held.version), Declaration.decode(held.engine_settings)
+        known = (*follower.known[:1], follower.ahead, follower.status.current, follower.status.head)
+        declared = (((each.epoch, each.version), each.engine_settings) for each in known if each)
+        order, text = max(declared, key=lambda each: each[0], default=((0, 0), ""))
+        return order, Declaration.decode(text)
+
+    def _verdict(self, stream: str, declaration: Declaration) -> tuple[str, str]:
+        """Return the verdict on the last reading, and its reason."""
+        last = self._verdicts.get(stream)
+        if last and last[0] is declaration and last[1] is self._found:
+            return last[2]
+        if declaration == Declaration():
+            verdict = "", ""
+        elif why := self._found.contradiction(declaration):
+            verdict = "refused" if declaration.binding else "differs", why
+        else:
+            why = self._found.gap(declaration)
+            verdict = "unchecked" if why else "match", why
+        self._verdicts[stream] = declaration, self._found, verdict
+        return verdict
+
+    def refusal(self, stream: str) -> EngineSettingsError | None:
+        """Return the error for a stream's requests, if they must not run."""
+        declaration = self._declared(stream)[1]
+        verdict, why = self._verdict(stream, declaration)
+        if declaration.binding and not self._is_fresh:
+            why = "the engine's settings have not been checked yet" + (self._failure and f": {self._failure}")
+            return EngineSettingsError(why, remedy="try again", patience_s=0.0 if self._failure else _READ_S)
+        if verdict != "refused":
+            return None
+        note = self.note if stream == self._state.model.name else ""
+        return EngineSettingsError(why + (note and f"; {note}"), is_final=self._is_final(stream, declaration))
+
+    def report(self, stream: str) -> SettingsReport:
+        """Return what the fleet is told."""
+        order, declaration = self._declared(stream)
+        verdict, why = self._verdict(stream, declaration)
+        is_final = verdict == "refused" and self._is_final(stream, declaration)
+        if not (self._is_fresh or is_final):
+            verdict, why = ("unchecked", self._failure) if verdict and self._failure else ("", "")
+        if is_final and self.note and stream == self._state.model.name:
+            why += f"; {self.note}"
+        note = "".join(each if " " <= each <= "~" else "?" for each in why)
+        note = note if len(note) <= MAX_TEXT else note[: MAX_TEXT - 3] + "..."
+        return SettingsReport(
+            self._found.encode() if self._is_fresh else b"", verdict, note, order if is_final else None
+        )
+
+    def _is_final(self, stream: str, declaration: Declaration) -> bool:
+        since = self._refused_since_s.get(stream)
+        is_settled = since is not None and since[0] == declaration and time.monotonic() >= since[1] + _SETTLE_S
+        return is_settled and not self._is_being_mended
+
+    @property
+    def _is_being_mended(self) -> bool:
+        """Whether a supervisor is starting the engine, and has not failed at the declared settings before."""
+        return self._gate.restarting and not self.note
+
+    def observe(self) -> None:
+        """Drop the reading if another process may answer from now on. Call this after every event."""
+        loaded = {name for name, each in self._state.streams.items() if each.applied}
+        if not self._may_read or (self._loaded - loaded and not self._state.model.applied):
+            self._is_fresh, self._failure = False, ""
+            self._outdated.set()
+        self._loaded = loaded
+
+    @property
+    def _may_read(self) -> bool:
+        return not (self._context.limits.stopped or Fault.UNCHECKED in self._state.faults)
+
+    async def run(self) -> None:
+        """Keep the reading current, and act on the verdicts, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._enforce())
+            while True:
+                while not self._may_read:
+                    await self._gate.wait(self._context.watch_s)
+                self._outdated.clear()
+                await first(self._read(), self._outdated.wait())
+                await self._outdated.wait()
+
+    async def _read(self) -> None:
+        engine, failures, failing_since_s = self._context.engine, 0, time.monotonic()
+        while True:
+            try:
+                return self._record(await engine.actual_settings())
+            except EngineError as error:
+                self._failure = error.args[0]
+                if not isinstance(error, EngineRefusedError):
+                    failing_since_s = time.monotonic()
+            # An engine that has told its settings once can do so.
+            if time.monotonic() > failing_since_s + _BROKEN_S and not self._found.values:
+                self._record(ActualSettings(engine.name, hint=self._failure))
+            self._gate.changed()
+            await asyncio.sleep(_BROKEN_S if self._is_fresh else doubled(self._context.watch_s, failures, _MAX_RETRY_S))
+            failures += 1
+
+    def _record(self, found: ActualSettings) -> None:
+        if not self._outdated.is_set():
+            self._found, self._is_fresh, self._failure = found, True, ""
+            self._gate.changed()
+
+    async def _enforce(self) -> None:
+        """End the requests that were admitted before a declaration arrived, and announce each new verdict."""
+        told: dict[str, tuple[str, str, bool]] = {}
+        while True:
+            for stream in self._context.followers:
+                declaration = self.declaration(stream)
+                verdict, why = self._verdict(stream, declaration)
+                if verdict != "refused" or self._is_being_mended:
+                    self._refused_since_s.pop(stream, None)
+                elif self._is_fresh and self._refused_since_s.get(stream, (None,))[0] != declaration:
+                    self._refused_since_s[stream] = declaration, time.monotonic()
+                before, now = told.get(stream, ("", "", False)), (verdict, why, self._is_final(stream, declaration))
+                if self._is_fresh and now != before:
+                    told[stream] = now
+                    if why and now[:2] != before[:2]:
+                        _log.warning(_MESSAGES[verdict], stream=stream, reason=why)
+                    if error := self.refusal(stream):
+                        self._gate.cut([each for each in self._gate.running if each.stream == stream], error)
+                    self._gate.changed()
+            await self._gate.wait(self._context.watch_s)
