@@ -62,7 +62,7 @@ class DeclaredStarts:
     def problem(self, declaration: Declaration, fixed: Collection[str]) -> str:
         """Return why the engine runs without the declared settings if a start with them has failed, or else ""."""
         has_failed = self._wanted(declaration, fixed) == self._failed
-        return f"the start with the declared settings failed: {self._cause}" if has_failed else ""
+        return f"the start failed: {self._cause}" if has_failed else ""
 
     def change(
         self, declaration: Declaration, fixed: Collection[str], actual: Mapping[str, Value], now_s: float

@@ -17,6 +17,8 @@ import structlog
 
 from ...protocol.backoff import doubled
 from ..client.aio_client import AsyncClient, AsyncLease
+from ..client.engine_settings import declaration_of
+from ..client.errors import LocalError
 from ..config.units import format_duration
 from ..errors import BadInputError, DaemonError, Exit, InUseError
 from ..gateway.drivers.base import EngineGoneError
@@ -27,6 +29,7 @@ from ..gateway.version_policy import Applied
 from ..runtime.threads import finish, first
 from ..telemetry.phases import PhaseLog
 from . import keeper, model_folder
+from .declared import DeclaredStarts
 from .engine_command import HOST, EngineCommand
 from .older_copy import OlderCopy
 from .other_nodes import NodeEnd, OtherNodes
@@ -57,7 +60,7 @@ class EngineStartError(DaemonError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class EngineSettings:
+class SupervisorSettings:
     """The engine's command, and the limits on its starts."""
 
     command: EngineCommand
@@ -111,7 +114,7 @@ class EngineSupervisor:
 
     def __init__(
         self,
-        settings: EngineSettings,
+        settings: SupervisorSettings,
         processes: Processes,
         client: AsyncClient,
         updater: SupervisedUpdater,
@@ -130,6 +133,10 @@ class EngineSupervisor:
         self._has_come_up = False
         self._next_progress_s = 0.0
         self._starts = Starts(settings.max_starts)
+        self._declared = DeclaredStarts(settings.command.kind)
+        self._excused: tuple[Applied, _End] | None = None
+        """The last start, if it failed and its declared settings may be the reason."""
+        self._is_up = False
         self._copy = OlderCopy(processes, client, settings.stream, folder, self._tell)
         self._choice = VersionChoice(
             self._starts,
@@ -185,6 +192,15 @@ class EngineSupervisor:
                 end = _End(f"version {lease.version} could not be copied to {self._folder}: {error}")
             else:
                 end = await self._run_on(lease, files, holds, stack)
+                excused, self._excused = self._excused, None
+                if self._serving_since_s is None and not end.planned:
+                    if self._declared.failed(end.cause or end.why, hopeless=end.code in _HOPELESS):
+                        flags = self._declared.flags(self._declared.added)
+                        _log.error("the engine did not start with the declared settings", flags=flags, reason=end.why)
+                        self._excused = version_of(lease), end
+                        return replace(end, planned=True)
+                    if excused and excused[0] == version_of(lease):  # the model may not fit without the settings
+                        end = excused[1]
             if self._serving_since_s is None and not end.planned:
                 await self._choice.failed(self._failure(lease, end))
             elif not end.planned:
@@ -195,20 +211,47 @@ class EngineSupervisor:
         self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, stack: contextlib.AsyncExitStack
     ) -> _End:
         """Run the engine in `stack` until it has ended or has to be replaced."""
-        command = self._settings.command
+        command, self._is_up = await self._declared_command(), False
         self._tell(f"starting {command.kind} on version {lease.version}")
         line = command.line(self._others.folder(self._folder), self._port)
         own = self._processes.run(line, command.environment(), stop_s=STOP_S, tail=True)
         process = await stack.enter_async_context(self._others.beside(own, lease))
-        end = await first(self._other_node(), self._exit_of(process), self._attend(lease, files, holds))
+        end = await first(
+            self._other_node(), self._exit_of(process), self._redeclared(), self._attend(lease, files, holds)
+        )
         self._tell(f"stopping {command.kind}: {end.why}")
         if not (end.planned or end.refused or end.is_remote) and (other := await self._others.suspect()):
             end = _End.of(other) if other.code is None else end  # our rank exits when another node is lost
         if not (end.planned or end.refused) and (cause := end.cause or await process.cause(command.keys)):
             is_fatal = end.code is not None and self._serving_since_s is None
             cause = cause.replace(f"{self._folder}/", "")
-            end = replace(end, why=f"{end.why}{': ' if is_fatal else '; its last error was '}{cause}")
+            end = replace(end, why=f"{end.why}{': ' if is_fatal else '; its last error was '}{cause}", cause=cause)
         return end
+
+    @property
+    def _fixed(self) -> frozenset[str]:
+        return self._settings.command.fixed | self._others.fixed
+
+    async def _declared_command(self) -> EngineCommand:
+        """Return the command with the declared settings, which the other nodes get too."""
+        with contextlib.suppress(LocalError):
+            await self._updater.context.model.look()
+        if added := self._declared.choose(self._updater.settings.declaration(), self._fixed, time.monotonic()):
+            _log.info("adding the stream's engine settings", flags=self._declared.flags(added))
+        self._others.engine_settings = declaration_of(added).encode()
+        return self._settings.command.declaring(added)
+
+    async def _redeclared(self) -> _End:
+        """Return when the declared settings need a new engine. It waits for no turn, since its results are wrong."""
+        check, declared = self._updater.settings, self._declared
+        while True:
+            declaration, actual = check.declaration(), check.actual if self._is_up else None
+            check.note = declared.problem(declaration, self._fixed)
+            if actual is not None and (flags := declared.change(declaration, self._fixed, actual, time.monotonic())):
+                why = f"the stream's engine settings need a restart with {flags}"
+                await self._updater.gate.take_down(why, self._updater.switch.drain_s)
+                return _End(why, planned=True)
+            await asyncio.sleep(_POLL_S)
 
     def _failure(self, lease: AsyncLease, end: _End) -> Failure:
         why = re.sub(r"^it\b", self._settings.command.kind, end.why)
@@ -253,7 +296,7 @@ class EngineSupervisor:
             return _End(error.args[0], refused=True, remedy=error.remedy, partly_loaded=partly_loaded)
         self._phases.end()
         self._choice.came_up(lease, files)
-        self._has_come_up = True
+        self._has_come_up = self._is_up = True
         await self._note_served()  # a newer version may take the engine down again at once
         await release(holds)
         if problem := self._updater.loader.plugin_problem:
@@ -264,6 +307,7 @@ class EngineSupervisor:
     async def _note_served(self) -> Applied | None:
         if served := self._updater.served:
             self._serving_since_s = self._serving_since_s or time.monotonic()
+            self._declared.served(time.monotonic())
             await self._choice.served(served)
         return served
 

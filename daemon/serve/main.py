@@ -26,7 +26,7 @@ from ..runtime.signals import serve_until_stopped
 from . import model_folder
 from .base import Repository
 from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon, until_tunneled
-from .engine import EngineSettings, EngineSupervisor, reserve_port
+from .engine import EngineSupervisor, SupervisorSettings, reserve_port
 from .engine_command import HOST
 from .nodes import link_folder
 from .nodes.credentials import Credentials
@@ -62,7 +62,7 @@ class Settings:
     base: Path | Repository | None
     gateway: GatewayConfig
     """The gateway's settings. `run` fills in the engine's URL and keys."""
-    engine: EngineSettings
+    engine: SupervisorSettings
     bars: Bars | None
     as_json: bool
     group: GroupSettings | None = None

@@ -169,7 +169,7 @@ def serve(
     from ...runtime.ports import require_free
     from ...serve import main
     from ...serve.base import parse as parse_base
-    from ...serve.engine import EngineSettings
+    from ...serve.engine import SupervisorSettings
     from ...serve.engine_command import HOST, EngineCommand
     from ...serve.nodes.group_token import GroupToken
     from ...telemetry import logs
@@ -240,7 +240,7 @@ def serve(
             home=home if is_ours else None,
             base=source,
             gateway=settings,
-            engine=EngineSettings(
+            engine=SupervisorSettings(
                 command=command.allowing(start_timeout_s),
                 stream=stream,
                 port=engine_port,
