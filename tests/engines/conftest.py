@@ -59,6 +59,7 @@ ARGUMENTS = {
     "vllm-requantizing": "",
     "vllm-caching": "",
     "vllm-ranks": "",
+    "vllm-two-hosts": "",
     "vllm-served": "",
     "sglang-served": "",
     "vllm-moe-served-once": "",
@@ -104,8 +105,8 @@ NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py"
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py", "test_probes.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
-NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py"]
-NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py"]
+NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py"]
+NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
 
 

@@ -4,10 +4,7 @@ test_families.py also runs on the FP32 setups, and shows that patched updates st
 """
 
 import torch
-from engines.conftest import KEY, probe
-
-from patchswarm.daemon.integrations.endpoint import Endpoint
-from patchswarm.daemon.integrations.host_settings import Expected
+from engines.conftest import probe
 
 SETUPS = ("fp32-family", "vllm-vision")
 
@@ -18,11 +15,3 @@ async def test_logits_have_more_than_16_bits_only_with_the_fp32_head(rig):
     steps = (pairs[:, 0] - pairs[:, 1]) * 2**7  # the largest logits exceed 1, where BF16 has steps of this size or more
     off_grid = (steps - steps.round()).abs().max()
     assert off_grid > 0.1 if "fp32" in rig.setup else off_grid < 0.001
-
-
-async def test_a_trainer_is_warned_of_exactly_the_settings_that_differ(rig, caplog):
-    endpoint = Endpoint.of(rig.gateway.url, KEY, None, 240)
-    await Expected("processed_logprobs", "bfloat16", 1024, fp32_head=True).check(endpoint)
-    warnings = [each.getMessage() for each in caplog.records if each.name == "patchswarm"]
-    (flag,) = (each.partition("start vLLM with ")[2].split()[0] for each in warnings)
-    assert flag == ("--logprobs-mode" if "fp32" in rig.setup else "--hf-overrides")

@@ -6,6 +6,7 @@ weights that it started on. It also fails as the JSON in the file of `--fail FIL
 model's config.json: it prints `error`, and then exits with `exit`, or hangs if there is none. `weights` lists the
 only versions on which it fails. With `--stall N`, a request for N tokens makes three, and then waits to be aborted.
 If the nodes are given a port to meet on, the first one comes up only after the others have read their weights.
+Given `--logprobs-mode`, vLLM reports that and its context.
 """
 
 import argparse
@@ -22,6 +23,7 @@ import time
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
+TOO_LONG = "max_model_len is too large"
 
 
 def install(prefix):
@@ -48,6 +50,9 @@ def read_weights(path):
 
 
 def fail_as_told(given):
+    if given.max_model_len > 2**20:
+        print(f"ValueError: {TOO_LONG}", file=sys.stderr, flush=True)
+        os._exit(1)
     config = Path(given.model_path or given.model, "config.json")
     told = json.loads(config.read_text()).get("fail") if config.exists() else None
     if told := json.loads(given.fail.read_text()) if given.fail and given.fail.exists() else told:
@@ -97,6 +102,15 @@ async def run(given):
             super().routes(app)
             app.router.add_get("/health", health)
 
+        async def server_info(self, request):
+            response = await super().server_info(request)
+            if not (given.logprobs_mode and request.query):
+                return response
+            model = {"logprobs_mode": given.logprobs_mode, "max_model_len": given.max_model_len}
+            return web.json_response(
+                {"vllm_config": json.loads(response.text)["vllm_config"] | {"model_config": model}}
+            )
+
         async def tokens(self, rid, count):
             while given.hold and given.hold.exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
@@ -134,6 +148,8 @@ if __name__ == "__main__":
     parser.add_argument("--nnodes", type=int, default=1)
     for name in ("--master-addr", "--master-port", "--dist-init-addr"):
         parser.add_argument(name, default="")
+    parser.add_argument("--logprobs-mode")
+    parser.add_argument("--max-model-len", type=int, default=2**20)
     parser.add_argument("--exit", type=int)
     parser.add_argument("--stall", type=int)
     parser.add_argument("--hold", type=Path)

@@ -21,6 +21,7 @@ from support.released import FOURTH, released_command
 from support.serving import Serve, alive, descendants
 
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.client.engine_settings import declaration_of
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError, Exit, InUseError
 from patchswarm.daemon.pki import enrollment
@@ -82,16 +83,18 @@ def weights(serve):
 @pytest.mark.extended
 async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
     hold = root / "hold"
-    await publish(head, root, 1)
+    declared = declaration_of({"logprobs_mode": "raw_logits", "dtype": "float16"})
+    await publish(head, root, 1, engine_settings=declared.encode())
     async with node(0, engine=("--hold", hold)) as first:
         await first.until(lambda: "node 1 has not joined" in first.log)
         await until_fleet(head, lambda table: "node 1 has not joined" in table)
         assert events(first, "started") == []
-        async with node(1) as second:
+        async with node(1, engine=("--dtype", "auto")) as second:
             await first.serving(1)
             await second.until(lambda: weights(second) == [1])
             own, other = (events(each, "started")[0]["started"] for each in (first, second))
             assert (own[2], "--headless" in own, "--headless" in other) == (other[2], False, True)
+            assert [("raw_logits" in each, "float16" in each) for each in (own, other)] == [(True, False)] * 2
             assert (await second.ask("/health"))[0] == 200
             assert (await second.ask("/v1/completions", REQUEST))[0] == 421
             await until_fleet(head, lambda table: len(table.splitlines()) == 3 and "current" in table)
