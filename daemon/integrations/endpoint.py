@@ -255,7 +255,7 @@ class Connection:
 
         return await self.retrying(path, attempt)
 
-    async def retrying(self, path: str, attempt: Callable[[str], Awaitable[T]]) -> T:
+    async def retrying(self, path: str, attempt: Callable[[str], Awaitable[T]], wanted: str = "rollout") -> T:
         """Call `attempt` with one router's URL after another, until it succeeds. Only one attempt runs at a time."""
         endpoint, clock, failure = self._endpoint, asyncio.get_running_loop().time, "no response"
         url, left_s, lost_s, unreachable = endpoint.url, endpoint.timeout_s, 0.0, set[str]()
@@ -303,7 +303,7 @@ class Connection:
             else:
                 left_s -= clock() - began_s
             url = following
-        problem = f"{endpoint.url}{path}: no rollout within {endpoint.timeout_s:g} s: {failure}"
+        problem = f"{endpoint.url}{path}: no {wanted} within {endpoint.timeout_s:g} s: {failure}"
         raise RolloutError(problem, remedy="see 'patchswarm fleet'")
 
     async def _send(self, method: str, url: str, **options: Any) -> tuple[bytes, str]:

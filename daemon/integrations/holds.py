@@ -14,7 +14,7 @@ from .endpoint import _RETRIED, Endpoint, RolloutError, _TryAgainError, run_bloc
 
 _POLL_S: Final = 20.0
 """How long one call waits, so that no proxy takes its connection for idle."""
-_LEAST_S: Final = 5.0
+_LEAST_S: Final = 10.0
 """The time that a call gets to pass through the router, however short the timeout is."""
 
 
@@ -76,7 +76,7 @@ async def change_hold(endpoint: Endpoint, request: HoldRequest, *, wait: bool) -
 
         while True:
             endpoint.timeout_s = round(max(until_s - time.monotonic(), 0)) + _LEAST_S
-            result = await connection.retrying(ROUTER_HOLD_PATH, attempt)
+            result = await connection.retrying(ROUTER_HOLD_PATH, attempt, "confirmation")
             if result.reached or not wait:
                 return result
             if time.monotonic() >= until_s:
