@@ -64,7 +64,10 @@ class ActualSettings:
         if str(value).startswith(OVERRIDDEN):
             option = "--override-generation-config" if self.engine == "vllm" else "--preferred-sampling-params"
             return f"{option} (digest {str(value).removeprefix(OVERRIDDEN)})"
-        return flag_of(self.engine, name, value)
+        try:
+            return flag_of(self.engine, name, value)
+        except (ValueError, OverflowError):  # another engine's value, or another host's invention
+            return f"{name}={value}"
 
     def encode(self) -> bytes:
         """Return `SettingsReport.values`."""

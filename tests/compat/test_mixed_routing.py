@@ -7,10 +7,11 @@ import pytest
 from compat.test_control_rights import site, until_status  # noqa: F401
 from compat.test_rolling_upgrade import CURRENT
 from compat.test_serving_upgrade import Service
+from daemon.gateway.drivers.recorded import RecordedVllm
 from daemon.route.test_placement import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from daemon.single import head_of
 from local_fleet import free_port
-from support.released import FOURTH, THIRD, released_command
+from support.released import FIFTH, FOURTH, THIRD, released_command
 
 from daemon.gateway import host
 from patchswarm.daemon.route import haproxy
@@ -75,3 +76,20 @@ async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, 
         assert (await running).status == 503, "neither a partial result nor the status of an unready adapter"
     finally:
         await asyncio.to_thread(service.stop)
+
+
+async def test_a_released_router_avoids_a_contradicting_engine_and_a_released_gateway_serves(fleet, site, head, root):  # noqa: F811
+    unchecked, refused = await site.enter(RecordedVllm()), await site.enter(RecordedVllm())
+    where = ("--stream", "qwen", "--home", head.home.root)
+    site.start(released_command(FIFTH), "gateway", "--engine", "vllm", "--engine-url", unchecked.url, *where)
+    router, _ = site.start(released_command(FIFTH), "route", *where)
+    async with host.gateway(head.config.local.socket, engine="vllm", engine_url=refused.url, watch_s=0.5) as gateway:
+        await until_status(router, 200, "/v1/completions", {"model": "model"})
+        declared = {"logprobs_mode": "processed_logprobs"}
+        await fleet.client.publish(root / "qwen1", stream="qwen", allow_incomplete=True, engine_settings=declared)
+        await gateway.at(2)
+        refused.generated.clear()
+        await fleet.client.wait_fleet("qwen", 2, timeout_s=120)
+        assert {(await router.ask("/v1/completions", {"model": "model"})).status for _ in range(8)} == {200}
+        (listed,) = (await fleet.client.fleet("qwen")).hosts
+        assert (refused.generated, [each.settings for each in listed.gateways]) == ([], ["unchecked", "refused"])

@@ -1,0 +1,141 @@
+"""A gateway reads its engine's settings, and refuses the streams whose declaration they contradict."""
+
+import asyncio
+import json
+
+import pytest
+from daemon.gateway.drivers.recorded import RecordedSglang, RecordedVllm, recorded
+from daemon.gateway.simulated import simulated
+
+from patchswarm.daemon.client.actual_settings import COMPARED, ActualSettings
+from patchswarm.daemon.client.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
+from patchswarm.daemon.gateway.core.events import Diagnosed
+from patchswarm.daemon.gateway.core.state import Fault
+from patchswarm.daemon.gateway.drivers.server_info import sglang_settings, vllm_settings
+from patchswarm.daemon.gateway.update.checks import engine_settings
+
+PROCESSED = EngineSettings(logprobs_mode="processed_logprobs")
+BINDING, ADVISORY = (Declaration(PROCESSED, binding).encode() for binding in (True, False))
+both_engines = pytest.mark.parametrize("engine", [RecordedVllm, RecordedSglang], indirect=True)
+
+
+@pytest.fixture
+async def engine(request):
+    async with getattr(request, "param", RecordedVllm)() as running:
+        yield running
+
+
+def ask(gateway, model="model", **fields):
+    return gateway.generate("/v1/completions", model=model, **fields)
+
+
+def report(node):
+    (registration,) = node.registered.values()
+    return registration.settings["qwen"]
+
+
+@simulated
+@both_engines
+async def test_a_late_joiner_is_refused_until_its_engine_has_the_flag(open_gateway, node, engine):
+    await node.commit(1, engine_settings=BINDING)
+    gateway = await open_gateway(engine, wait_on_update_calls=True)
+    error = (await ask(gateway, weight_version={"min_version": 1})).json()["error"]
+    assert (error["type"], error["code"], engine.flag in error["message"]) == ("EngineSettings", 503, True)
+    assert engine.flag in (await gateway.ask("/update_weights", {"weight_dir": "step 1"})).json()["error"]["message"]
+    assert (engine.generated, gateway.updater.state.trouble, (await gateway.ask("/health")).status) == ([], "", 503)
+    for processed, status in (True, 200), (False, 503):
+        await engine.stop()
+        engine.processed = processed
+        await engine.start()  # between two polls, so only the lost label shows it
+        await asyncio.sleep(8)
+        assert (await ask(gateway)).status == status
+        assert report(node).refused_through == (None if processed else (1, 1))
+
+
+@simulated
+async def test_a_declaration_holds_before_its_version_is_loaded_and_ends_running_requests(open_gateway, node, engine):
+    await node.commit(1)
+    await (gateway := await open_gateway(engine)).at(1)
+    await engine.allow(0)
+    running = asyncio.create_task(ask(gateway))
+    await engine.until(lambda: engine.running)
+    node.rebuilt = asyncio.Event()
+    await node.commit(2, engine_settings=BINDING)
+    assert [(await each).json()["error"]["type"] for each in (running, ask(gateway))] == ["EngineSettings"] * 2
+    assert gateway.status.applied.version == 1
+    node.rebuilt.set()
+    await engine.allow(None)
+    await node.commit(3, engine_settings=ADVISORY)
+    await gateway.at(3)
+    assert ((await ask(gateway)).status, report(node).verdict) == (200, "differs")
+    assert engine.flag in report(node).note
+
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+@pytest.mark.parametrize("declaring", ["qwen", "poet"])
+async def test_the_model_and_an_adapter_are_judged_apart(open_gateway, node, engine, declaring):
+    for stream in "qwen", "poet":
+        await node.commit(1, stream=stream, engine_settings=BINDING if stream == declaring else "")
+    gateway = await open_gateway(engine, adapters={"poet": "poet"})
+    await asyncio.sleep(5)
+    for stream, model in ("qwen", "model"), ("poet", "poet"):
+        answers = await ask(gateway, model), await gateway.ask(f"/health?stream={stream}")
+        assert {each.status for each in answers} == {503 if stream == declaring else 200}
+    assert (await gateway.generate(text=["a", "b"], lora_path=[None, "poet"])).status == 503
+
+
+@simulated
+@pytest.mark.parametrize(("status", "at_first"), [(404, 200), (500, 503)])
+async def test_only_an_engine_that_cannot_tell_serves_unchecked(
+    open_gateway, node, engine, monkeypatch, status, at_first
+):
+    monkeypatch.setattr(engine_settings, "_BROKEN_S", 10.0)
+    engine.info_status = status
+    await node.commit(1, engine_settings=BINDING)
+    await (gateway := await open_gateway(engine)).at(1)
+    assert (await ask(gateway)).status == at_first
+    await asyncio.sleep(20)
+    assert ((await ask(gateway)).status, report(node).verdict) == (200, "unchecked")
+    if status == 500:
+        engine.info_status = 200
+        await asyncio.sleep(11)
+        assert ((await ask(gateway)).status, report(node).verdict) == (503, "refused")
+
+
+@simulated
+async def test_barriers_wait_for_a_restart_unless_one_has_failed_at_the_settings(open_gateway, node, engine):
+    await node.commit(1, engine_settings=BINDING)
+    gateway = await open_gateway(engine)
+    await gateway.until(lambda status: status.settings["qwen"].refused_through)
+    gateway.updater.gate.dispatch(Diagnosed(Fault.DOWN, "it restarts"))
+    for note, refused in ("", None), ("out of memory", (1, 1)):
+        gateway.updater.settings.note = note
+        await asyncio.sleep(6)
+        assert (report(node).refused_through, report(node).note.endswith(note)) == (refused, True)
+
+
+def test_real_answers_give_every_setting_with_its_effective_value(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps({"dtype": "bfloat16", "rope_theta": 1e6}))
+    vllm, sglang = recorded("vllm-0.36.0"), recorded("sglang-1.0.1")
+    vllm["vllm_config"]["model_config"]["model"] = sglang["model_path"] = str(tmp_path)
+    fitting = {"dtype": "bfloat16", "kv_cache_dtype": "bfloat16", "model_impl": "native", "rope_theta": 1e6}
+    fitting = declaration_of(fitting | {"max_model_len": 512, "language_model_only": False})
+    others = {"dtype": "float16", "max_model_len": 1025, "deep_gemm": False, "routed_experts": True, "rope_theta": 5.0}
+    for actual in vllm_settings(vllm), sglang_settings(sglang, None):
+        assert {name for name, each in SETTINGS.items() if each.on(actual.engine)} <= actual.beside(fitting).keys()
+        assert (actual.contradiction(fitting), actual.gap(fitting)) == ("", "")
+        for name, value in others.items():
+            assert SETTINGS[name].on(actual.engine).name in actual.contradiction(declaration_of({name: value}))
+        decoded = ActualSettings.decode(actual.encode()).values
+        assert decoded == {name: value for name, value in actual.values.items() if name != "max_logprobs"}
+    assert SETTINGS.keys() - COMPARED == {"max_logprobs"}
+
+
+def test_what_an_engine_hides_or_overrides_is_named():
+    hidden = sglang_settings(recorded("sglang-1.0.1") | {"internal_states": [{}]}, None)
+    assert "SGLANG_EXPOSE_OWN_ENV_VARS=1 and --dtype" in hidden.gap(Declaration(PROCESSED))
+    info = recorded("vllm-0.36.0")
+    info["vllm_config"]["model_config"] |= {"generation_config": "vllm", "override_generation_config": {"top_k": 2}}
+    declared = declaration_of({"sampling_defaults": "engine"})
+    assert "has --override-generation-config" in vllm_settings(info).contradiction(declared)
