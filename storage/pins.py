@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +39,11 @@ class VersionId(msgspec.Struct, frozen=True):
     manifest: bytes
     label: str
     size_bytes: int
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """(epoch, version): the order of versions."""
+        return self.epoch, self.version
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,14 +102,16 @@ class PinStore:
                 raise StorageError(f"{min(extra)} is not part of the version")
         return checkout
 
-    def add(self, checkout: Checkout) -> None:
-        """Turn a checkout in a scratch directory into a durable pin. Its files are moved."""
+    def add(self, checkout: Checkout, extra: Mapping[str, bytes] | None = None) -> None:
+        """Turn a checkout in a scratch directory into a durable pin. Its files are moved, and `extra` are added."""
         staged = checkout.files.with_name("pin")
         staged.mkdir()
         checkout.files.rename(staged / "files")
         write_file(self._files, staged / "layout", checkout.layout.encode(), sync=False)
         write_file(self._files, staged / "digests", checkout.digests, sync=False)
         write_file(self._files, staged / "pin.json", msgspec.json.encode(checkout.id), sync=False)
+        for name, data in (extra or {}).items():
+            write_file(self._files, staged / name, data, sync=False)
         for path in (*staged.rglob("*"), staged):
             descriptor = os.open(path, os.O_RDONLY)
             try:

@@ -48,6 +48,7 @@ def _is_slot(path: Path) -> bool:
 # `leave` deletes in this order. If it is interrupted, the home can leave again until `format` is gone, and join after.
 KINDS: Final = (
     StateKind(name="slots", stream_paths=("{stream}/*",), in_slot_dir=True, removable=_is_slot),
+    StateKind(name="held versions", paths=(".held",), stream_paths=(".held/{stream}",), in_slot_dir=True),
     StateKind(name="shares", paths=(".shares",), stream_paths=(".shares/{stream}",), in_slot_dir=True),
     StateKind(
         name="staged checkpoints",

@@ -14,6 +14,7 @@ from ...storage.pins import Checkout
 from ..client.schemas import (
     Backlog,
     ClusterStreams,
+    HoldRequest,
     LeaseInfo,
     NextDelta,
     PeerStatus,
@@ -168,7 +169,14 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     async def next_delta(
-        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str, relative: bool = False
+        self,
+        stream: str,
+        start: int,
+        end: int | None,
+        timeout_s: float,
+        *after_doubts: str,
+        relative: bool = False,
+        may_stop: bool = False,
     ) -> NextDelta | None:
         """Make the delta to `end`, or to the newest version after `start`, as soon as that is possible.
 
@@ -185,6 +193,10 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         LoadInFullError, also if a doubt other than `after_doubts` covers `start`. With `mapped`, a relative delta may
         be a `mapped_delta`.
         """
+        ...
+
+    async def hold(self, stream: str, name: str, request: HoldRequest) -> None:
+        """Keep a version for an engine that is held at it. Raises UnknownVersionError."""
         ...
 
     async def backlog(self, stream: str, start: int | None) -> Backlog:

@@ -59,6 +59,7 @@ from .reading import not_arrived, open_tensors
 from .schemas import (
     Backlog,
     ClusterStreams,
+    HoldRequest,
     NextDelta,
     NodeStatus,
     PeerStatus,
@@ -492,6 +493,14 @@ class AsyncClient:
             return await self._connection.ask(calls.backlog(stream, start))
         except (UnknownRouteError, UnknownVersionError):
             return None
+
+    async def _first_delta(self, stream: str, start: int, end: int, after_doubts: calls.Doubts) -> NextDelta:
+        """Make the first relative delta on the way to a held version."""
+        return await self._connection.ask(calls.first_delta(stream, start, end, after_doubts))
+
+    async def _hold(self, stream: str, name: str, request: HoldRequest) -> None:
+        """Set, move or release an engine's hold. Needs the publish right."""
+        await self._connection.ask(calls.hold(stream, name, request))
 
     async def _turns(self, stream: str) -> FleetTurns:
         """List the engines of a stream that take turns to restart."""

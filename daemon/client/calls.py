@@ -28,6 +28,7 @@ from .schemas import (
     Backlog,
     ClusterStreams,
     Doubt,
+    HoldRequest,
     LeaseInfo,
     LeaseRequest,
     LifeList,
@@ -104,7 +105,7 @@ class ApiCall(Generic[T]):
 
 def may_write_files(stream: StreamStatus) -> bool:
     """Return whether a reader may have to wait for a pass over the whole model."""
-    return stream.files is not None or stream.state is StreamState.PUBLISHING
+    return stream.files is not None or bool(stream.holds) or stream.state is StreamState.PUBLISHING
 
 
 def streams() -> ApiCall[StreamList]:
@@ -167,6 +168,17 @@ def next_delta(
         **_relative(relative=relative),
     }
     return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
+
+
+def first_delta(stream: str, start: int, end: int, after_doubts: Doubts) -> ApiCall[NextDelta]:
+    """Make the first relative delta on the way to `end`."""
+    call = next_delta(stream, start, end, 0.0, after_doubts, relative=True)
+    return replace(call, query={**call.query, "may_stop": "true"})
+
+
+def hold(stream: str, name: str, request: HoldRequest) -> ApiCall[dict[str, Any]]:
+    """Keep a version for an engine that is held at it."""
+    return ApiCall("PUT", stream_path(stream, "holds", name), dict, body=request, wait_s=None)
 
 
 def _relative(*, relative: bool) -> dict[str, object]:

@@ -235,6 +235,28 @@ class Durability(msgspec.Struct, frozen=True, kw_only=True):
     """After the loss of all rollout hosts and trainer nodes."""
 
 
+class HoldRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of PUT …/holds/{name}."""
+
+    version: _Number | None
+    """Null releases the hold."""
+    initial: _Number | None = None
+    """The hold with which the gateway was started. The node only remembers it."""
+
+
+class HoldInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A version that this node keeps for an engine that is held at it."""
+
+    name: str
+    version: int | None
+    """Null if the hold with which a gateway was started has been released."""
+    initial: int | None = None
+    target: VersionInfo | None = None
+    """The version, once it has arrived."""
+    problem: str = ""
+    """Why it cannot be kept."""
+
+
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One stream as this node sees it."""
 
@@ -262,6 +284,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What would survive the loss of machines. Only the head says it, once the stream has a version."""
     baseline: str | None = None
     """Where this node keeps what its next publish is compared with: "ram" or "disk". Null if it keeps nothing."""
+    holds: list[HoldInfo] = []
 
 
 class StreamList(msgspec.Struct, frozen=True):

@@ -424,6 +424,10 @@ class Gateway(Section, frozen=True):
     prefix_cache_age: Annotated[
         int, msgspec.Meta(ge=1), _doc("How many versions old a session's cached prefix may be, if it keeps one.")
     ] = 8
+    hold: Annotated[
+        Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | Literal["none"],
+        _doc("The version at which the engine starts and stays, until a call moves or releases that hold."),
+    ] = "none"
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

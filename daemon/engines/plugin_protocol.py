@@ -12,6 +12,7 @@ from .refused_options import FORBIDDEN
 
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
+UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which takes a version's files"
 DIFFERS: Final = "differs from the checkpoint after the delta"
 """The text by which gateways and plugins before 0.4 mean `ErrorKind.FILES_DIFFER`."""
 

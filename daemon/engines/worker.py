@@ -36,6 +36,7 @@ from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
 from .plugin_protocol import (
     DIFFERS,
+    UNPREPARED,
     Bucket,
     ClearDoubt,
     Command,
@@ -66,7 +67,6 @@ _RETRY_S = 120.0
 _TRANSIENT = ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
 """A daemon is restarting, or its host gets the step later than the gateway's."""
 _MAX_NAMED = 200
-_UNPREPARED = "the workers have not prepared for relative deltas yet, which takes a version's files"
 
 
 class UpdateRefusedError(Exception):
@@ -135,7 +135,7 @@ class Worker(ABC):
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
-        self._relative: RelativeMap | str = _UNPREPARED
+        self._relative: RelativeMap | str = UNPREPARED
         """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
         self._is_patient = True
         """False after the daemon was asked in vain for `_RETRY_S`, and until it answers again."""
@@ -201,7 +201,7 @@ class Worker(ABC):
         """Note that the weights are no longer a known version. `discarded`: they were released or overwritten."""
         self._abandon()
         self._manifest, self._staging = "", None
-        self._relative, self._summing = _UNPREPARED, None
+        self._relative, self._summing = UNPREPARED, None
         self._clearing, self._disputed = None, ()
         if discarded:
             self._origin = Origin("")
@@ -419,7 +419,7 @@ class Worker(ABC):
                         self._holdings = (holdings.report(self.model, weights, causes, reloads_parts=in_parts),)
                     else:
                         self._holdings = self._traced
-                    relative = _prepare_relative(weights, checkpoint) if keep else _UNPREPARED
+                    relative = _prepare_relative(weights, checkpoint) if keep else UNPREPARED
             except BaseException:
                 self._manifest = ""
                 raise
@@ -441,14 +441,14 @@ class Worker(ABC):
         try:
             if command.relative:
                 return Stepping(self._prepared(), delta, cursor)
-            writes, relative = weights.translate(delta), self._relative if command.keep else _UNPREPARED
+            writes, relative = weights.translate(delta), self._relative if command.keep else UNPREPARED
         except ValueError as error:  # the version has other dtypes or shapes
             raise UpdateRefusedError(str(error)) from None
         if problem := _scales_problem(weights.unproven_scales(delta)):
             raise UpdateRefusedError(problem)
         if isinstance(relative, RelativeMap):
             writes += relative.copier.translate(delta, delta.body)
-        elif relative == _UNPREPARED and command.keep and command.path:
+        elif relative == UNPREPARED and command.keep and command.path:
             relative = _prepare_relative(weights, self.open(command.path))
         return self._complete(weights, check, delta, writes, command.path, relative)
 
@@ -558,7 +558,7 @@ class Worker(ABC):
         summing, self._summing = self._sum_pass() and self._summing, None
         stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
         self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
-        self._manifest, self._relative = "", _UNPREPARED
+        self._manifest, self._relative = "", UNPREPARED
         calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep, after_delta=True)
         if not command.check:
             self._apply(self._map, staged, path, reload=command.reload)

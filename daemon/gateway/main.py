@@ -58,6 +58,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         group=section.group,
         token=token,
         update=section.update,
+        hold=None if section.hold == "none" else section.hold,
         delta_check=section.delta_check,
         verify_period_s=section.verify_period_s,
         access=Access.of(section),

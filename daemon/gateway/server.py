@@ -56,7 +56,20 @@ from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status
 from .update.follower import Follower, Target
-from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Member, Renewal, Restore, SlotQuery
+from .update.group_lease import (
+    KEEP_PATH,
+    PATH,
+    SLOTS_PATH,
+    Group,
+    Hold,
+    HoldBook,
+    Keep,
+    Member,
+    Renewal,
+    Restore,
+    SlotQuery,
+)
+from .update.hold_control import HoldControl
 from .update.links import SOCKET, Links
 from .update.loader import Loader, UpdateMode
 from .update.updater import WATCH_S, Updater
@@ -134,6 +147,14 @@ class GatewayConfig:
     """How many versions old a session's cached prefix may be. With 0, no prefix outlives an update."""
     warnings: tuple[str, ...] = ()
     """Logged at the start. They name settings that were given, but have no effect."""
+    hold: int | None = None
+    """The version at which the model is held from the start."""
+
+    @property
+    def holder(self) -> str:
+        """The name of this gateway's holds, which must be the same after a restart."""
+        url = self.access.url(*self.listen) if self.listen[1] else self.engine_url
+        return url.partition("://")[2].replace("/", "_")
 
     @property
     def streams(self) -> list[str]:
@@ -150,6 +171,8 @@ class GatewayConfig:
             raise ConfigError(
                 f"a group needs a token file with at least {_MIN_TOKEN} characters, the same on each host: make one"
             )
+        if self.hold is not None and (self.engine == "none" or not self.stream):
+            raise ConfigError("--hold needs an engine and --stream: hold an adapter with 'patchswarm hold'")
         if len(set(self.streams)) != len(self.streams):
             raise ConfigError("give each stream once: it is either the model's weights or one adapter")
         if self.engine == "openai" and self.update == "delta":
@@ -301,6 +324,10 @@ async def _leader(
         )
     )
     for follower in followers.values():
+        follower.holder = config.holder
+        if config.hold is not None and not follower.target.adapter:
+            follower.hold = follower.initial_hold = config.hold
+            updater.wake()
         tasks.create_task(follower.run())
     tasks.create_task(updater.run())
     tasks.create_task(right.run())
@@ -337,6 +364,7 @@ async def _leader(
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
+    HoldControl(updater, tasks).add_routes(app.router)
     partials = PartialResults(engine, gate, proxy, by_default=config.wait_on_update_calls)
     tasks.create_task(partials.run())
     control = GenerationControl(
@@ -346,6 +374,7 @@ async def _leader(
     calls = UpdateCalls(gate, followers, updater.limits, control, updater.delay)
     if config.wait_on_update_calls:
         app.middlewares.append(control.converge(right, saved, health_headers))
+        updater.on_hold = control.step_aside
         tasks.create_task(control.run())
         calls.add_routes(app.router)
         if engine.name == "sglang" and config.stream:
@@ -415,6 +444,13 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
         except LocalError as error:
             raise (ControlForbiddenError if error.status == 403 else EngineUnavailableError)(str(error)) from None
 
+    async def keep(request: web.Request) -> web.StreamResponse:
+        try:
+            await book.keep(ask := await read_call(request, Keep))
+        except LocalError as error:
+            raise EngineUnavailableError(str(error), remedy="") from None
+        return _json(ask)
+
     def guarded(handler: Handler) -> Handler:
         async def check(request: web.Request) -> web.StreamResponse:
             if not has_token(request, config.token):
@@ -424,6 +460,7 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
         return check
 
     app = _app(config)
+    app.router.add_post(KEEP_PATH, guarded(keep))
     app.router.add_post(SLOTS_PATH, guarded(slots))
     app.router.add_post(PATH, guarded(take))
     app.router.add_put(PATH + "/{hold}", guarded(renew))

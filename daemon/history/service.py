@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -87,7 +89,7 @@ class History:
     @asynccontextmanager
     async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
         """Provide a verified copy of a retained version while the context lasts."""
-        async with self._exporting, self._checkout(*await self._find(stream, version)) as checkout:
+        async with self._exporting, self._checkout(*await self.find(stream, version)) as checkout:
             yield checkout
 
     async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
@@ -97,7 +99,7 @@ class History:
         if not self._service.status(stream).publisher:
             raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
         async with self._changing:
-            wanted, pinned = await self._find(stream, version)
+            wanted, pinned = await self.find(stream, version)
             label, replica = label or f"rollback to {version}", self._replicas[stream]
             if result := await self._step_back(
                 wanted, label, await local_copies(replica, await self._pinned_files(stream))
@@ -131,7 +133,7 @@ class History:
     async def pin(self, stream: str, version: int | None) -> VersionInfo:
         """Keep a copy of a retained version until it is unpinned. An existing pin is verified."""
         async with self._changing:
-            wanted, pinned = await self._find(stream, version)
+            wanted, pinned = await self.find(stream, version)
             async with self._checkout(wanted, pinned) as checkout:
                 if not self._pins.has(wanted):
                     await finish(asyncio.to_thread(self._pins.add, checkout))
@@ -142,7 +144,7 @@ class History:
     async def unpin(self, stream: str, version: int | None) -> None:
         """Delete a pinned copy."""
         async with self._mirror.barrier.changing() if self._mirror else nullcontext(), self._changing:
-            wanted, pinned = await self._find(stream, version)
+            wanted, pinned = await self.find(stream, version)
             name = f"version {wanted.version} of {stream}"
             if not pinned:
                 raise UnknownVersionError(f"{name} is not pinned on this node")
@@ -153,7 +155,7 @@ class History:
             if self._mirror is not None:
                 await self._mirror.remove(wanted)
 
-    async def _find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
+    async def find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
         """Return the version with this number in the newest epoch that has one, and whether it is pinned."""
         current = self._service.status(stream).current
         number = current.version if version is None and current else version
@@ -178,16 +180,28 @@ class History:
                 yield await asyncio.to_thread(self._pins.open, wanted, replica.threads)
             else:
                 scratch = self._pins.make_scratch()
-                yield await self._build(replica, wanted, scratch, pinned=pinned)
+                yield await self._build(replica, wanted, scratch, {}, pinned=pinned)
         finally:
             self._readers -= Counter([wanted])
             if scratch is not None:
                 await finish(asyncio.to_thread(remove_tree, Files(), scratch))
 
-    async def _build(self, replica: Replica, wanted: VersionId, scratch: Path, *, pinned: bool) -> Checkout:
+    async def copy(self, wanted: VersionId, scratch: Path, starts: Mapping[bytes, Path]) -> Checkout:
+        """Make a verified copy in the empty directory `scratch`. `starts` are further copies, by manifest digest."""
+        pinned = wanted in await self._live_pins(wanted.stream)
+        if not (pinned and self._pins.has(wanted)):
+            return await self._build(self._replicas[wanted.stream], wanted, scratch, starts, pinned=pinned)
+        async with self._checkout(wanted, pinned) as pin:
+            await finish(asyncio.to_thread(shutil.copytree, pin.files, scratch / "files"))
+            return replace(pin, files=scratch / "files")
+
+    async def _build(
+        self, replica: Replica, wanted: VersionId, scratch: Path, starts: Mapping[bytes, Path], *, pinned: bool
+    ) -> Checkout:
         """Make a version from what the fleet retains, or else from its pin in the mirror."""
         try:
-            return await self._builder.build(replica, wanted, scratch, await self._pinned_files(wanted.stream))
+            starts = {**starts, **await self._pinned_files(wanted.stream)}
+            return await self._builder.build(replica, wanted, scratch, starts)
         except UnknownVersionError:
             if not pinned or self._mirror is None:
                 raise

@@ -46,6 +46,7 @@ from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
+from ..history.holds import StreamHolds
 from ..history.service import History
 from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
@@ -210,6 +211,7 @@ class Node:
         self.driver.swarm.expiry.needs_before = retention.needs_before
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
         pins = PinStore(chunks.with_name("pins"))
+        self._held_copies = PinStore(config.storage.slot_dir / ".held")
         pin_mirror = PinMirror(self.driver, pins, space)
         self._mirroring = MirrorService(
             config.mirror,
@@ -247,6 +249,8 @@ class Node:
             slots=config.storage.slots,
             backup=Backup.of(catalog),
         )
+        holds = self.service.holds
+        hosts.stored_holds = lambda stream: holds[stream].describe() if stream in holds else []
         builder = CheckoutBuilder(context, retention, space, config)
         catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
         self._history = History(
@@ -407,7 +411,8 @@ class Node:
         made.steps.memory_bytes, made.steps.grows_with_model = storage.memory_limit, not storage.limits_memory
         made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
-        self.replicas[stream] = made
+        holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)
+        self.replicas[stream], self.service.holds[stream] = made, holds
         upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)
         self.upkeeps[stream] = upkeep
         made.start()
@@ -415,6 +420,7 @@ class Node:
             made.run(),
             made.ahead.run(),
             upkeep.run(),
+            holds.run(),
             self._chores.tending(made),
             self._witness.follow(made),
             Bootstrap(made, self.driver).run(),

@@ -213,6 +213,8 @@ class Bootstrap:
         driver, replica, copy = self._driver, self._replica, self._copy
         copier, resumed = self._copier, None
         try:
+            if replica.before_build:
+                await replica.before_build(None)
             await self._open(base)
             resumed = copy.present
             _log.info("fetching blocks", stream=self._stream, version=copier.order(copy.manifest)[1], resumed=resumed)

@@ -43,6 +43,21 @@ class _Reader:
         return any(held <= version <= self.newest for version in read)
 
 
+@dataclass(frozen=True, slots=True)
+class HeldVersion:
+    """A version at which an engine is held. It is made from the copy of the version `copy`, or else from the slot."""
+
+    order: Order
+    manifest: bytes
+    copy: Order | None
+    has_room: bool
+
+    def needs(self, patch: Transition) -> bool:
+        """Return whether a patch must stay for this version, even on a full disk."""
+        is_between = self.copy < patch.order <= self.order if self.copy else patch.order > self.order
+        return self.has_room and is_between and patch.kind is Route.STEP
+
+
 class CatchUp:
     """Tracks the readers of one stream's relative deltas.
 
@@ -53,6 +68,7 @@ class CatchUp:
         self._readers: dict[Order, _Reader] = {}  # by the version that they hold
         self._behind_until_s = 0.0
         self._was_read = False
+        self.held: Sequence[HeldVersion] = ()
 
     def asked(
         self, start: Order, end: Order, rest: Sequence[Transition], model_bytes: int, read: Collection[Order]
@@ -71,6 +87,8 @@ class CatchUp:
     def needed(self, stored: Sequence[Transition], read: Collection[Order]) -> tuple[set[Order], list[Transition]]:
         """Return the versions that readers hold, and the steps after the oldest of them."""
         now_s = time.monotonic()
+        linked = {name for each in stored for name in (each.source, each.target)} if self.held else set()
+        read = {*read, *(each.order for each in self.held if each.manifest in linked)}  # so that deltas lead on
         for version in read:  # an engine's first load follows no request
             self._readers.setdefault(version, _Reader(version, version, now_s))
         steps = [each for each in stored if each.kind is Route.STEP]

@@ -108,6 +108,8 @@ class Replica:
         """Called on the event loop when a version is fully written, before it is verified and committed."""
         self.repair_with: Callable[[Mapping[int, bytes]], Awaitable[object]] | None = None
         """Has the scrubber check and repair the slots now, with some blocks that are at hand. Hold no lock."""
+        self.before_build: Callable[[bytes | None], Awaitable[object]] | None = None
+        """Secures the held versions before the slot takes the version with this manifest, or any other for None."""
         self._driver = driver
         self.is_on_head = False
         self._loop = asyncio.get_running_loop()
@@ -302,6 +304,8 @@ class Replica:
         current = self.current()
         if manifest is None or (current is not None and current.order >= (manifest.epoch, manifest.version)):
             return
+        if self.before_build:
+            await self.before_build(route[-1].target)
         self.schedule.rebuilding = manifest.version
         rebuilt = partial(self._loop.call_soon_threadsafe, self.rebuilt, route[-1].target)
         is_postponed, event = False, "files rebuilt" if route[-1] in self.pending.steps else "committed"

@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError
+from ..client.errors import LocalError, UnknownVersionError
 from ..client.schemas import Backlog, VersionInfo
 from ..engines import tensor_names
 from ..errors import BadInputError
@@ -99,6 +99,13 @@ class VersionChoice:
             await release(holds)
             if not starts.blames_host:
                 self._report(failure)
+            if (hold := self._updater.state.model.hold) is not None:  # no other version would be of use
+                if starts.exhausted:
+                    raise HostBrokenError
+                while self._updater.state.model.hold == hold and time.monotonic() < starts.retry_at_s:
+                    await self._updater.gate.wait(starts.retry_at_s - time.monotonic())
+                insists = True
+                continue
             found = await first(self._older(holds), self._await_unlike(version))
             if found is None:
                 await release(holds)
@@ -115,11 +122,18 @@ class VersionChoice:
                     await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
 
     async def _old_files(self, own: Backlog, is_blocked: bool) -> VersionInfo | None:
-        """Return the older version in the slot if the engine can start on it, or None if a rebuild must come first.
+        """Return the held version, or the slot's older one if that will do, or None if a rebuild must come first.
 
         If the engine has to catch up by deltas before it serves, this sets `least`. Raises LocalError.
         """
-        self.least, policy = None, self._updater.old_files
+        self.least, policy, model = None, self._updater.old_files, self._updater.context.model
+        await model.look()
+        if model.hold_target:
+            return msgspec.structs.replace(model.hold_target, on_demand=True)
+        if model.hold is not None:
+            if own.end.version > model.hold:
+                raise UnknownVersionError(model.hold_problem or f"version {model.hold} is being restored", remedy="")
+            return None
         number = self._others.common_files(own.start.version)
         if number is None or not own.end.on_demand or self._starts.failure or self._old_failures >= _OLD_TRIES:
             return None

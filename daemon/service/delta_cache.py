@@ -143,11 +143,13 @@ class DeltaCache:
         after_doubts: Collection[str] = (),
         *,
         relative: bool = False,
+        may_stop: bool = False,
     ) -> NextDelta | None:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
         That is before the commit if the step can be staged. A relative delta is made while its step arrives, and
-        offered after the commit. Without `end`, a delta covers only as many steps as `DeltaLimit` allows.
+        offered after the commit. Without `end`, or with `may_stop`, a delta covers only as many steps as `DeltaLimit`
+        allows.
 
         Returns None after `timeout_s`. Raises as `open` does.
         """
@@ -163,14 +165,16 @@ class DeltaCache:
             events, newest = [replica.versions.changes()], self._newest(replica, staged=not relative)
             if newest is not None and (self._is_after(replica, newest, start) if end is None else newest >= end):
                 break
+            if newest is not None and end is not None and self._is_after(replica, newest, end):
+                break
             if time.monotonic() >= deadline_s:
                 return None
             if relative and newest == start:
                 events.append(replica.deltas.arrival())
                 await self._stage_steps(replica, start, after_doubts, prepared)
             await _first_of(events, deadline_s - time.monotonic())
-        if end is None:
-            end = await self._stop(replica, start, newest, relative=relative)
+        if end is None or may_stop:
+            end = await self._stop(replica, start, newest if end is None else end, relative=relative)
         made = await self._get(replica, start, end, after_doubts, relative=relative)
         size_bytes, finish = made.kept.size_bytes, made.end
         return NextDelta(
@@ -198,6 +202,9 @@ class DeltaCache:
             return newest  # an absolute delta needs no patches
         route = last.route
         span = await self._threads.do(replica.rebuilds.delta_limit.span, route)
+        if last.order < begin.order:
+            stop = self._driver.view.manifest(span[-1].source)
+            return stop.version if stop and stop.epoch == begin.epoch and newest < stop.version < start else newest
         span = route[: max(len(span), 1 + sum(patch.order <= begin.order for patch in route))]  # past any undone steps
         if len(span) == len(route) or self._manifests(replica, span[-1].version)[0][0] != span[-1].target:
             return newest  # also if a later epoch has used the stop's number again
@@ -333,7 +340,10 @@ class DeltaCache:
                     kept = None  # frees its memory
                     self._drop(key)
                     replica.slots.exposure.handing_out(last.order)
-                    made = await self._in_thread(replica, partial(steps.make, begin, last.route, words))
+                    make = partial(steps.make, begin, last.route, words)
+                    if last.order < begin.order:
+                        make = partial(make, end=self._driver.view.transition_to(replica.stream, last.manifest))
+                    made = await self._in_thread(replica, make)
                     kept = self._keep(replica, key, _Kept(manifests, findings, relative=made))
                     replica.rebuilds.refusal = ""
                 replica.ahead.follow(last.manifest)
@@ -355,10 +365,12 @@ class DeltaCache:
         """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred.
 
         If the head has skipped `start`, as it does when it believes a step lost, the first patches are to be undone.
+        On the way back to a held version, all are.
         """
         view, stream = self._driver.view, replica.stream
         ends = self._manifests(replica, end)
-        if end is not None and start > end and not self._is_after(replica, end, start):
+        is_held = any(end is not None and each.order[1] <= end for each in replica.rebuilds.catch_up.held)
+        if end is not None and start > end and not (is_held or self._is_after(replica, end, start)):
             raise UnknownVersionError(
                 f"a relative delta cannot lead back from version {start} to version {end}",
                 remedy="ask for a later version, or load this one in full",
@@ -376,7 +388,8 @@ class DeltaCache:
                     return begin, _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
         paths = PathsTo(name, steps, lambda _: 1)
         for begin in begins:
-            if begin.order < (manifest.epoch, end) and (route := tuple(m.patch for m in paths.path(begin.target))):
+            is_allowed = begin.order < (manifest.epoch, end) or (is_held and view.transition_to(stream, name))
+            if is_allowed and (route := tuple(m.patch for m in paths.path(begin.target))):
                 return begin, _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
         if (newest := replica.newest()) is None or newest.order < (manifest.epoch, end):
             raise UnknownVersionError(f"version {end} of {stream} has not arrived", remedy="wait until it is committed")

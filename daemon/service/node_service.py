@@ -41,6 +41,7 @@ from ..client.schemas import (
     Backlog,
     Doubt,
     HeadInfo,
+    HoldRequest,
     LastError,
     LeaseInfo,
     NextDelta,
@@ -59,6 +60,8 @@ from ..client.schemas import (
     VersionLife,
 )
 from ..errors import ConflictError, NotRisingError, RefusedError
+from ..history.held_copies import LEASE_PREFIX
+from ..history.holds import StreamHolds
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
@@ -130,6 +133,7 @@ class NodeService:
         self._slot_dir = slot_dir
         self._slots = slots
         self.baseline_place: Callable[[str], str | None] = lambda _stream: None
+        self.holds: dict[str, StreamHolds] = {}
         self._deltas = DeltaCache(driver)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
@@ -144,6 +148,7 @@ class NodeService:
     def stream_removed(self, stream: str) -> None:
         """Drop what is cached for a stream."""
         self._deltas.remove(stream)
+        self.holds.pop(stream, None)
         self._watch.track(self._replicas)
 
     # -- streams --------------------------------------------------------------------------------------------
@@ -176,6 +181,7 @@ class NodeService:
             head_age_s=self._watch.head_age_s(stream),
             doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
             files=stream_files(replica),
+            holds=self.holds[stream].describe() if stream in self.holds else [],
             baseline=self.baseline_place(stream),
             durability=durability(self._driver.swarm, stream) if self._publisher.owns(stream) else None,
         )
@@ -321,6 +327,10 @@ class NodeService:
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
         """Hold a version's slot, once all of a group have the version."""
         replica = self._replica(stream)
+        if not group and (held := self.holds[stream].target(version)):
+            is_pending = any(step.target == held.manifest for step in replica.pending.steps)
+            if not (is_pending or held.manifest in {slot.manifest for slot in replica.slots.slots() if not slot.twin}):
+                return await self.holds[stream].lease(held, ttl_s)
         lease = await self._take_lease(replica, version, ttl_s, durable=True)
         try:
             for prefix in group:
@@ -329,6 +339,13 @@ class NodeService:
             await self._let_go(replica, lease)
             raise
         return lease_info(replica, lease)
+
+    async def hold(self, stream: str, name: str, request: HoldRequest) -> None:
+        """Keep a version for an engine that is held at it."""
+        await self._holds(stream).put(name, request)
+
+    def _holds(self, stream: str) -> StreamHolds:
+        return self.holds[self._replica(stream).stream]
 
     def _check_host(self, prefix: str, lease: Lease) -> None:
         """Raise VersionNotReadyError unless the one node whose id begins so says that it has the lease's version."""
@@ -353,6 +370,8 @@ class NodeService:
 
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         """Hold it `ttl_s` from now."""
+        if lease.startswith(LEASE_PREFIX):
+            return self._holds(stream).copies.renew(lease, ttl_s)
         replica = self._replicas.get(stream) or self._replica(stream)  # leases outlast a deletion
         renewed = await self._threads.do(replica.slots.leases.renew, lease, ttl_s, time.time())
         return lease_info(replica, renewed)
@@ -360,6 +379,9 @@ class NodeService:
     @contextlib.asynccontextmanager
     async def attached(self, stream: str, lease: str, ttl_s: float) -> AsyncIterator[None]:
         """Renew a lease, and let it expire when the context ends."""
+        if lease.startswith(LEASE_PREFIX):  # it keeps nothing from being written, so it may as well run out
+            yield
+            return
         slots = (self._replicas.get(stream) or self._replica(stream)).slots
         try:
             await finish(self._threads.do(slots.leases.attach, lease, ttl_s, time.time()))
@@ -369,13 +391,16 @@ class NodeService:
 
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""
+        if lease.startswith(LEASE_PREFIX):
+            self._holds(stream).copies.renew(lease, 0)
+            return
         replica = self._replicas.get(stream) or self._replica(stream)
         await finish(self._threads.do(replica.slots.leases.release, lease))
         replica.schedule.slot_freed()
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
         """Hold every slot against its digest table."""
-        self._replica(stream)
+        self._holds(stream).copies.suspect()
         self._deltas.forget(stream)  # it cannot be verified, but it can be made again
         return [slot_check(found) for found in await self._upkeeps[stream].check_all(repair=repair)]
 
@@ -407,10 +432,19 @@ class NodeService:
             yield opened
 
     async def next_delta(
-        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str, relative: bool = False
+        self,
+        stream: str,
+        start: int,
+        end: int | None,
+        timeout_s: float,
+        *after_doubts: str,
+        relative: bool = False,
+        may_stop: bool = False,
     ) -> NextDelta | None:
         """Make a delta as soon as that is possible, or return None after `timeout_s`."""
-        return await self._deltas.wait(self._replica(stream), start, end, timeout_s, after_doubts, relative=relative)
+        return await self._deltas.wait(
+            self._replica(stream), start, end, timeout_s, after_doubts, relative=relative, may_stop=may_stop
+        )
 
     async def backlog(self, stream: str, start: int | None) -> Backlog:
         """Describe the steps after a pending version, or after the files."""
@@ -418,7 +452,13 @@ class NodeService:
 
     async def sums(self, stream: str, version: int | None) -> TensorSums:
         """Return a version's signed element sums."""
-        return await self._deltas.sums(self._replica(stream), version)
+        holds = self._holds(stream)
+        try:
+            return await self._deltas.sums(self._replica(stream), version)
+        except UnknownVersionError:
+            if (held := holds.target(version)) and (sums := await asyncio.to_thread(holds.copies.sums, held)):
+                return sums
+            raise
 
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""

@@ -61,7 +61,8 @@ class RelativeDelta(Listing):
     """The sum of the steps in `logs`, which lie in `buffer` and lead on from a version with `layout`.
 
     `sums` has the signed table of the first version and that of the last. `finish` raises LoadInFullError if they
-    differ for a tensor without steps, since no reader would check that one.
+    differ for a tensor without steps, since no reader would check that one. `last` is the last version's layout, if the
+    last log was undone.
     """
 
     def __init__(
@@ -71,12 +72,13 @@ class RelativeDelta(Listing):
         logs: Sequence[StepLog],
         sums: Sequence[NDArray[np.uint64]],
         threads: int = 1,
+        last: Layout | None = None,
     ) -> None:
         tiles = tensors_of(layout).derived(_tiles)
         if (wrong := tiles.bits > 8 * tiles.table.widths[1]).any():
             raise LoadInFullError(f"tensor {tiles.names[wrong.argmax()]!r} is encoded in larger units than its dtype")
         super().__init__(layout, tiles, [(log.layout, log.runs()) for log in logs], threads)
-        ends = layout, logs[-1].layout if logs else layout
+        ends = layout, last or (logs[-1].layout if logs else layout)
         self._sums = [table[tensor_regions(layout, end)] for table, end in zip(sums, ends, strict=True)]
         self.buffer = buffer
         self.size_bytes = 0

@@ -165,6 +165,12 @@ class _Records:
         return b"".join([data[: edges[0]], *(data[edges[each] : edges[each + 1]] for each in np.flatnonzero(mask))])
 
 
+def is_reversible(chunk: Chunk) -> bool:
+    """Return whether a chunk can be taken backwards without losing a byte."""
+    records = _Records(chunk, lambda segments: segments)
+    return not (records.banded | records.values).any()
+
+
 class _Patch:
     """A hop whose region `n` has the address, kind and size `rows[ids[n]]`.
 

@@ -62,7 +62,7 @@ async def verify(rig):
 
 
 async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_repaired(rig, member, setup, tmp_path):
-    checkpoints = rig.checkpoints
+    checkpoints, oldest = rig.checkpoints, await rig.output(2)
     steps = [models.write_step(checkpoints.final, tmp_path / f"step-{seed}", seed=seed) for seed in (4, 5, 6)]
     for count, step in enumerate(steps[:2], 2):
         split(step, count)
@@ -70,7 +70,7 @@ async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_
         assert (await rig.update(step)).method == "delta"
     before, version = slot_files(member), rig.gateway.status.applied.version + STEPS
     assert before
-    assert await rig.output(version - STEPS) != rig.fresh
+    assert (older := await rig.output(version - STEPS)) != rig.fresh
 
     path = [steps[number % len(steps)] for number in range(STEPS - 1)]
     for step in (*path, checkpoints.final):
@@ -82,6 +82,18 @@ async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_
     if setup.endswith("moe"):  # nothing is reloaded in the pause; its length is a benchmark's matter
         assert report.reason == "the engine has the plugin"
     print(f"{setup}: paused for {report.paused_s:.3f} s, and for {member.reload.paused_s:.3f} s in a reload")
+
+    async def hold(number):
+        answer = (await rig.ask("/patchswarm/hold", {"version": number, "wait_s": 240})).json()
+        move = rig.gateway.status.moves[-1]
+        assert (answer["reached"], move.method, move.relative, move.files_reason) == (True, "delta", True, "")
+        assert await verify(rig)
+        return await rig.output(answer["serving"])
+
+    assert await hold(version - STEPS) == older
+    assert await hold(version - 1) not in (older, rig.fresh)
+    assert await hold(2) == oldest, "older than the slot, and across other splits into files"
+    assert await hold(None) == rig.fresh
 
     flip = {"vllm": ("/collective_rpc", {"method": "flip"}), "sglang": ("/weights_checker", {"action": "flip"})}
     assert (await rig.ask_engine(*flip[rig.engine.kind])).status == 200

@@ -55,6 +55,8 @@ class NextDeltaQuery(DeltaQuery, frozen=True, forbid_unknown_fields=True):
     """Query of GET …/next-delta: wait up to `wait` seconds. Without `to`, any version after `from` will do."""
 
     wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)] = 0.0
+    may_stop: bool = False
+    """The delta ends on the way to `to` if it would otherwise exceed the node's limit on its size."""
 
 
 class SumsQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -149,9 +151,8 @@ class DeltaEndpoint:
     async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
         """GET …/next-delta."""
         query = call.query
-        found = await self._service.next_delta(
-            call.stream, query.start, query.to, query.wait, *query.doubts, **query.options
-        )
+        options = query.options | ({"may_stop": True} if query.may_stop else {})
+        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait, *query.doubts, **options)
         if found is None:
             wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
             raise VersionNotReadyError(

@@ -1,4 +1,4 @@
-"""Endpoints for older versions: rollback, pins and archives."""
+"""Endpoints for older versions: rollback, pins, holds and archives."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ...client.errors import (
     UnknownStreamError,
     UnknownVersionError,
 )
-from ...client.schemas import PublishResult, RollbackRequest, VersionInfo
+from ...client.schemas import HoldRequest, PublishResult, RollbackRequest, VersionInfo
 from ..auth import Right
 from ..backend import LocalService
 from ..router import Call, Endpoint, Nothing
@@ -33,7 +33,7 @@ _READER_TIMEOUT_S: Final = 60.0
 
 
 class HistoryEndpoints:
-    """Rollback, pins and archives."""
+    """Rollback, pins, holds and archives."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
@@ -75,6 +75,17 @@ class HistoryEndpoints:
                 right=Right.PUBLISH,
             ),
             Endpoint(
+                "PUT",
+                STREAM + "/holds/{name}",
+                "Keep the version at which an engine is held, or cease to",
+                self.hold,
+                Nothing,
+                HoldRequest,
+                status=204,
+                problems=(*_PROBLEMS, ForbiddenError),
+                right=Right.PUBLISH,
+            ),
+            Endpoint(
                 "GET",
                 VERSION + "/archive",
                 "Rebuild a retained version and send it as a tar archive",
@@ -97,6 +108,10 @@ class HistoryEndpoints:
     async def unpin(self, call: Call[Nothing, Nothing]) -> None:
         """DELETE …/pin."""
         await self._service.history.unpin(call.stream, call.version)
+
+    async def hold(self, call: Call[Nothing, HoldRequest]) -> None:
+        """PUT …/holds/{name}."""
+        await self._service.hold(call.stream, call.name, call.body)
 
     async def archive(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
         """GET …/archive. The ETag is the manifest digest."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _ENGINES = ("sglang", "vllm", "openai", "none")
 
 # The sections of the help that `serve` has too.
-UPDATES: Final = "--update --commit-mode --drain --delta-check --verify-period --restart-percent"
+UPDATES: Final = "--hold --update --commit-mode --drain --delta-check --verify-period --restart-percent"
 REQUESTS: Final = "--prefix-cache --prefix-cache-age --not-ready-status --update-calls"
 ACCESS: Final = "--token-file --control-from --tls-cert --tls-key"
 TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
@@ -51,6 +51,12 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
     "--lora", "loras", multiple=True, metavar="NAME=STREAM", help="A LoRA adapter and its stream; repeatable."
 )
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
+@click.option(
+    "--hold",
+    type=int,
+    metavar="VERSION",
+    help="Stay on this version instead of the latest, until 'patchswarm hold' or 'patchswarm release' changes that.",
+)
 @click.option(
     "--update",
     type=click.Choice(["auto", "delta", "full"]),

@@ -56,7 +56,7 @@ def handle(state: GatewayState, event: Event, now_s: float) -> Effects:
 
 
 def _offer(state: GatewayState) -> object:
-    return "trainer" in state.holds, [(each.applied, each.lost) for each in state.streams.values()]
+    return "trainer" in state.holds, [(each.applied, each.lost, each.hold) for each in state.streams.values()]
 
 
 def _snapshot(state: GatewayState) -> object:
@@ -213,6 +213,20 @@ class Followed(Event, frozen=True):
         state.streams, stream.adapter = {**state.streams, self.stream: stream}, self.adapter
 
 
+class HoldChanged(Event, frozen=True):
+    """A stream is held at a version or, with None, follows the latest again."""
+
+    stream: str
+    version: int | None
+
+    def _apply(self, state: GatewayState, _now_s: float) -> Effects:
+        stream = state.streams[self.stream]
+        stream.hold, stream.goal = self.version, None
+        if self.version is None:
+            return [Log("info", "hold released", {"stream": self.stream})]
+        return [Log("info", "held", {"stream": self.stream, "version": self.version})]
+
+
 class Aimed(Event, frozen=True):
     """The model is not served before it has reached `goal`, or `least` if that proves difficult."""
 
@@ -220,7 +234,7 @@ class Aimed(Event, frozen=True):
     least: Order = (0, 0)
 
     def _apply(self, state: GatewayState, _now_s: float) -> None:
-        state.model.goal, state.model.least = self.goal, self.least
+        state.model.goal, state.model.least = self.goal if state.model.hold is None else None, self.least
 
 
 def _settle(stream: Stream) -> None:

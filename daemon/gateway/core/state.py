@@ -107,6 +107,15 @@ class Stream:
     """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
     last_refused: tuple[VersionInfo, str] | None = None
     """It outlasts the engine's process, so that the next one does not start on that version."""
+    hold: int | None = None
+    """The version at which it is held."""
+
+    def may_move(self, before: Applied, after: Applied) -> bool:
+        """Return whether an update leads towards the held version or, without a hold, forwards."""
+        if self.hold is None or (before.epoch != after.epoch and after.version != self.hold):
+            return after.order > before.order
+        low, high = sorted((before.version, self.hold))
+        return after != before and low <= after.version <= high
 
     @property
     def catches_up(self) -> bool:

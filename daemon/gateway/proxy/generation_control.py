@@ -255,7 +255,8 @@ class GenerationControl:
         constraint = find_constraint(request, {})
         self._take_call(request, "")
         applied = self._gate.applied(self._stream)
-        if not constraint.is_empty and (applied is None or not constraint.satisfied_by(applied.version)):
+        is_behind = applied is None or not constraint.satisfied_by(applied.version)
+        if is_behind and not (constraint.is_empty or self._is_held):
             self._dismiss(_behind())
         await self._settle()
         return _ok("resumed")
@@ -266,6 +267,8 @@ class GenerationControl:
     def _take_call(self, request: web.Request, mode: PauseMode) -> None:
         """Raises CallSupersededError."""
         if record := request.headers.get(PAUSE_CALL_HEADER):
+            if self._is_held:
+                return  # the router will have left this engine out by the time of its resume
             try:
                 state = peek_pause(record)
             except ProtocolError as error:
@@ -346,10 +349,12 @@ class GenerationControl:
             _log.info("the trainer's pause continues")
             self._enter(saved.mode, min(self._timeout_s, (saved.expires_ms - now_ms()) / 1000))
         self._file = file
+        self.step_aside()
 
         @web.middleware
         async def follow(request: web.Request, handler: Handler) -> web.StreamResponse:
-            if (record := request.headers.get(PAUSE_HEADER)) and PAUSE_CALL_HEADER not in request.headers:
+            record = None if self._is_held else request.headers.get(PAUSE_HEADER)
+            if record and PAUSE_CALL_HEADER not in request.headers:
                 is_followed = record == self._report[PAUSE_HEADER] or await self._follow(record, right)
                 if self._engine.routes.kind(request.path) in {RouteKind.SALTED, RouteKind.UNSALTED} and not self._mode:
                     if not is_followed:
@@ -359,6 +364,17 @@ class GenerationControl:
             return await handler(request)
 
         return follow
+
+    @property
+    def _is_held(self) -> bool:
+        streams = self._gate.state.streams.values()
+        return self._gate.state.model.hold is not None or {each.hold is None for each in streams} == {False}
+
+    def step_aside(self) -> None:
+        """Leave the fleet's pause if the engine is held. After its release, the next record counts as new."""
+        if self._is_held and (self._mode or self._state):
+            self._state, self._report[PAUSE_HEADER] = None, NO_RECORD
+            self._enter("", self._timeout_s)
 
     @property
     def _current(self) -> PauseState | None:
@@ -382,7 +398,7 @@ class GenerationControl:
             _log.debug("pause record not followed", reason=str(error))
             is_known = state and self._state and state.serial == self._state.serial
             return bool(state is None or not state.mode or is_known)
-        if self._is_news(state):  # another may have come meanwhile
+        if self._is_news(state) and not self._is_held:  # another may have come meanwhile
             is_renewal = self._state is not None and (state.serial, state.mode) == (self._state.serial, self._mode)
             self._keep(state, record)
             if is_renewal or state.serial <= self._direct_ms:
@@ -397,7 +413,9 @@ class GenerationControl:
     def _is_behind(self) -> bool:
         state = self._current
         applied = self._gate.applied(state.stream) if state else None
-        return bool(state and state.floor and applied and applied.order < state.floor)
+        if not (state and state.floor and applied):
+            return False
+        return applied.order < state.floor and self._gate.state.streams[state.stream].hold is None
 
 
 async def pause_mode(request: web.Request) -> PauseMode:

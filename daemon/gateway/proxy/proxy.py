@@ -9,6 +9,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, Self
 from urllib.parse import quote
 
@@ -31,6 +32,7 @@ from ..errors import (
     EngineTimeoutError,
     EngineUnavailableError,
     GatewayError,
+    HostHeldError,
     InvalidConstraintError,
     RouteBlockedError,
     TooManyRequestsError,
@@ -195,6 +197,8 @@ class Proxy:
                 constraint,
                 lambda asked, applied: self._patience(asked, applied, follower) / attempts(request),
                 attempts=attempts(request),
+                also=[self._followers[name].target.stream for name in named & self._followers.keys()],
+                vet=partial(self._check_hold, request, stream, constraint) if runs_model else None,
             )
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
@@ -324,13 +328,25 @@ class Proxy:
 
     # -- waiting and refusing -------------------------------------------------------------------------------
 
+    def _check_hold(self, request: web.Request, stream: str, constraint: Constraint) -> None:
+        """Refuse a routed request that does not name the held version. Its router may not know of the hold yet."""
+        state = self._gate.state
+        own = state.streams.get(stream) or state.model
+        held = state.model if own.hold is None else own
+        if held.hold is None or not request.headers.get(access.STREAM_HEADER):
+            return
+        if held is not own or not constraint.names(held.hold):
+            if access.FLOOR_HEADER in request.headers:
+                request[access.ADAPTER_STREAM] = own.name
+            raise HostHeldError(f"this engine is held at version {held.hold} of {held.name}")
+
     def _check_adapter(self, request: web.Request, follower: Follower) -> None:
         """Refuse a routed request for an unready adapter. A router keeps this gateway while any stream is ready."""
         info, headers = stream_info(follower, self._mover, self._staleness), request.headers
         if floor := re.fullmatch(r"(\d{1,20})\.(\d{1,20})", headers.get(access.FLOOR_HEADER, "")):
             request[access.ADAPTER_STREAM] = info.stream
             is_old = info.applied and (info.applied.epoch, info.applied.version) < (int(floor[1]), int(floor[2]))
-            if is_old and info.stream == headers[access.STREAM_HEADER]:
+            if is_old and info.hold is None and info.stream == headers[access.STREAM_HEADER]:
                 info.reasons.append(f"stream {info.stream}: its version is too old for the router")
         if info.reasons and access.BOUND_HEADER not in headers:
             raise EngineUnavailableError("; ".join(info.reasons), remedy="try again, and see patchswarm fleet")
@@ -338,6 +354,9 @@ class Proxy:
     def _patience(self, constraint: Constraint, applied: Applied | None, follower: Follower | None) -> float:
         if follower is None or not self._engine.loads:
             return 0.0
+        if follower.hold is not None:
+            default_s = self._patience_s if constraint.satisfied_by(follower.hold) else 0.0
+            return default_s if constraint.wait_s is None else constraint.wait_s
         order = None if applied is None else applied.order
         return patience_s(constraint, order, follower.head, self._patience_s)
 
@@ -354,8 +373,13 @@ class Proxy:
         passed = has_passed(
             constraint, update.order if update and is_leaving else order, follower.head if follower else None
         )
-        on_its_way = None if follower is None or passed else follower.on_its_way()
-        if passed:
+        hold = follower.hold if follower else None
+        if hold is not None:
+            passed = constraint.first_from(hold) is None
+        on_its_way = None if follower is None or passed or hold is not None else follower.on_its_way()
+        if hold is not None:
+            why = f"it is {'on its way to its hold' if constraint.satisfied_by(hold) else 'held'} at version {hold}"
+        elif passed:
             why = f"that version is being superseded: {delay}" if is_leaving else "that version has been superseded"
         elif follower is None:
             why = "this gateway follows no stream for it"
@@ -377,7 +401,7 @@ class Proxy:
             why = f"newer versions are unknown: {follower.failure}"
         else:
             why = "nothing newer has been announced"
-        start = 0 if applied is None or passed else applied.version + 1
+        start = 0 if applied is None or passed or hold is not None else applied.version + 1
         return WeightVersionNotReadyError(
             f"the engine has {have}, the request asks for {constraint}: {why}",
             target=constraint.first_from(start),

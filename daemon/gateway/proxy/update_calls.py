@@ -156,8 +156,13 @@ class UpdateCalls:
                 f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"
             )
         follower = self._follower(call.lora_name)
-        with self._control.trainer_waits() if self._control else contextlib.nullcontext():
-            applied = await self._wait(follower, call, request.headers.get(PREVIOUS_HEADER, ""))
+        applied = None
+        if follower.hold is None:
+            with self._control.trainer_waits() if self._control else contextlib.nullcontext():
+                applied = await self._wait(follower, call, request.headers.get(PREVIOUS_HEADER, ""))
+        if applied is None or follower.hold is not None:
+            message = f"nothing to do: the engine is held at version {follower.hold}"
+            return web.json_response({"success": True, "status": "ok", "message": message, "held": follower.hold})
         if applied.label != call.label:
             _log.info("a later step answers an update call", asked=call.label[:80], serving=applied.label)
         if self._checker:
@@ -207,11 +212,14 @@ class UpdateCalls:
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
-                    if applied and is_current and not label:
+                    if applied and ((is_current and not label) or follower.hold is not None):
                         return applied
                     if applied and is_current and self._answers(waiting, applied):
-                        self._answered[stream] = label, applied
-                        return applied
+                        if not (refusal := self._gate.refusal(stream)):
+                            self._answered[stream] = label, applied
+                            return applied
+                        if refusal.is_final:
+                            raise refusal
                     if self._gate.stopping:
                         raise GatewayStoppingError("the gateway is stopping")
                     await changed.wait()

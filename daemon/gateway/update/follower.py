@@ -14,7 +14,7 @@ import msgspec
 from ...client.aio_client import AsyncClient
 from ...client.errors import LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
 from ...client.fleet import FleetTurns
-from ...client.schemas import Backlog, NextDelta, StreamStatus, VersionInfo
+from ...client.schemas import Backlog, HoldRequest, NextDelta, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 from .doubt_tracker import DoubtTracker
 from .startup_files import is_read_at_start
@@ -56,6 +56,19 @@ class Follower:
         self.failure = "the daemon has not been contacted yet"
         """Why the daemon's word is missing or old, or ""."""
         self.doubts = DoubtTracker()
+        self.holder = ""
+        """The name under which the daemon stores this engine's hold."""
+        self.initial_hold: int | None = None
+        """The hold with which the gateway was started. It replaces a stored one only if it differs from the last."""
+        self.hold: int | None = None
+        self.hold_target: VersionInfo | None = None
+        """The version that `hold` names, once this host has it."""
+        self.hold_problem = ""
+        self.is_hold_stored = True
+        self.has_hold = asyncio.Event()
+        """Set while the daemons have, or must be told of, a hold."""
+        self.is_apart = False
+        """Whether the engine is held, or has yet to catch up after a hold."""
         self._client = client
         self._looking = asyncio.Lock()  # or an older answer could replace a newer one
         self._changed = changed
@@ -76,8 +89,11 @@ class Follower:
 
     @property
     def on_demand(self) -> bool:
-        """Whether this host rebuilds the stream's files only for a reader. Its deltas are then relative."""
-        return self.status is not None and self.status.files is not None
+        """Whether this host rebuilds the stream's files only for a reader. Its deltas are then relative.
+
+        Every host does so for a held engine, since its slot is at another version.
+        """
+        return self.is_apart or (self.status is not None and self.status.files is not None)
 
     async def run(self) -> None:
         """Look until cancelled."""
@@ -104,12 +120,35 @@ class Follower:
             if news:
                 self.known = await self._client.versions(self.target.stream)
                 self.held = [each for each in self.known if each.path or each.on_demand]
+                self._read_hold(status)
         self.doubts.observe(status)
         before, self.status, self.failure = self.current, status, ""
         if self.current != before:
             self._since_s = time.monotonic()
         if news:
             self._changed()
+
+    def _read_hold(self, status: StreamStatus) -> None:
+        stored = next((each for each in status.holds if each.name == self.holder), None)
+        self.is_hold_stored = self.initial_hold == (stored and stored.initial)
+        if stored and self.is_hold_stored:
+            self.hold, self.hold_target, self.hold_problem = stored.version, stored.target, stored.problem
+        else:
+            self.hold, self.hold_target = self.initial_hold, None
+            self.hold_problem = "" if self.is_hold_stored else self.hold_problem
+        if self.hold is not None or not self.is_hold_stored:
+            self.is_apart, self.ahead = True, None
+            self.has_hold.set()
+        if target := self.hold_target:
+            self.hold_target = self.find((target.epoch, target.version)) or target
+            for versions in self.known, self.held:
+                if all(each.manifest != target.manifest for each in versions):
+                    versions.append(target)
+
+    async def store_hold(self, request: HoldRequest) -> None:
+        """Set, move or release the hold. Raises LocalError."""
+        await self._client._hold(self.target.stream, self.holder, request)  # noqa: SLF001
+        await self.look()
 
     async def await_delta(self, applied: Applied) -> bool:
         """Wait for the delta from `applied` to a later version, and set `ahead`. Returns False if it takes long."""
@@ -124,7 +163,12 @@ class Follower:
 
     async def first_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
         """Return how far one delta leads on the way to `version`. Raises LocalError."""
-        if (version.epoch, version.version) > (applied.epoch, applied.version + 1):
+        if self.hold is not None and abs(version.version - applied.version) > 1:
+            with contextlib.suppress(LoadInFullError, UnknownVersionError):
+                way = self.target.stream, applied.version, version.version, self.doubts.cleared(applied)
+                first = await self._client._first_delta(*way)  # noqa: SLF001
+                return version if first.version == version.version else _end_of(first)
+        elif (version.epoch, version.version) > (applied.epoch, applied.version + 1):
             with contextlib.suppress(LoadInFullError, UnknownVersionError):
                 ready = await self._next_delta(applied, 0.0)
                 if ready and (ready.epoch, ready.version) < (version.epoch, version.version):
@@ -230,9 +274,10 @@ def _seen(status: StreamStatus) -> tuple[object, ...]:
     return (
         status.state,
         status.doubts,
+        status.holds,
         status.files and status.files.version,
         None if current is None else (current.epoch, current.version, current.manifest, current.path, current.proven),
-        None if head is None else (head.epoch, head.version, head.manifest),
+        None if head is None else (head.epoch, head.version, head.manifest, head.engine_settings),
     )
 
 
@@ -245,4 +290,5 @@ def _end_of(ready: NextDelta) -> VersionInfo:
         manifest=ready.manifest,
         size_bytes=ready.full_bytes,
         proven=False,
+        engine_settings=ready.engine_settings,
     )

@@ -10,6 +10,7 @@ the version from its own daemon on request:
     POST   /patchswarm/holds/{hold}/attach              never answered
     DELETE /patchswarm/holds/{hold}
     POST   /patchswarm/slots           SlotQuery -> the doubts that its daemon lists
+    POST   /patchswarm/kept            Keep -> Keep     its daemon keeps the version at which the engine is held
 
 Requests carry the group's bearer token. A hold expires unless it is renewed, and soon after the connection of its
 `attach` request closes, as when the leader is killed.
@@ -31,7 +32,7 @@ import msgspec
 from ...client.aio_client import AsyncClient, AsyncLease
 from ...client.errors import ConnectionLostError, ForbiddenError, LeaseGoneError, LocalError, NotRunningError
 from ...client.lease import REATTACH_S
-from ...client.schemas import Doubt, VersionInfo
+from ...client.schemas import Doubt, HoldRequest, VersionInfo
 from ...runtime.threads import together
 from ..errors import GroupNotReadyError, GroupRefusedError
 from ..version_policy import Applied
@@ -39,6 +40,7 @@ from .links import Links
 
 PATH: Final = "/patchswarm/holds"
 SLOTS_PATH: Final = "/patchswarm/slots"
+KEEP_PATH: Final = "/patchswarm/kept"
 TTL_S: Final = 60.0
 HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
@@ -78,6 +80,14 @@ class SlotQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     stream: Name
     repair: bool = False
+
+
+class Keep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Body of POST /patchswarm/kept. Without a version, the host ceases to keep one under this name."""
+
+    stream: Name
+    name: Name
+    version: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None
 
 
 class Held(msgspec.Struct, frozen=True):
@@ -237,6 +247,14 @@ class Group:
         """Wait for hosts that are still fetching a version. Raises GroupNotReadyError."""
         for member in self._members:
             await member.until_committed(version)
+
+    async def keep(self, stream: str, name: str, version: int | None) -> None:
+        """Have the other hosts keep the version at which the engine is held. Raises GroupNotReadyError."""
+        ask, limit_s = Keep(stream, name, version), ANSWER_S if version is None else REPAIR_S
+        await together(
+            _call(self._open_session, member, "POST", KEEP_PATH, ask, limit_s, Keep, "cannot keep the version")
+            for member in self._members
+        )
 
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
@@ -445,6 +463,10 @@ class HoldBook:
             held = Held(lease.info.lease, str(path), lease.info.manifest)
             self._held[held.hold] = _Kept(held, lease, stack.pop_all(), self._expiry(held.hold, ask.ttl_s))
         return held
+
+    async def keep(self, ask: Keep) -> None:
+        """Store the engine's hold with this host's daemon. Raises LocalError."""
+        await self._client._hold(ask.stream, ask.name, HoldRequest(version=ask.version))  # noqa: SLF001
 
     async def doubts(self, query: SlotQuery) -> list[Doubt]:
         """Return the doubts that this host's daemon lists. Raises LocalError."""

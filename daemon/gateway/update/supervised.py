@@ -117,6 +117,13 @@ class SupervisedUpdater(Updater):
         """The version of the model that requests get now."""
         return None if self.state.blocked else self.state.model.applied
 
+    def _hold_changed(self, follower: Follower) -> None:
+        """The version that needed a restart may no longer be wanted."""
+        if not follower.target.adapter:
+            self.turns.restarts.needed = None
+            self._postponed.clear()
+        super()._hold_changed(follower)
+
     def _next(self, follower: Follower) -> VersionInfo | None:
         version = super()._next(follower)
         return None if version and version.manifest in self._postponed else version

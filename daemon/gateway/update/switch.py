@@ -176,7 +176,7 @@ class VersionSwitch:
 
     async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> LoadPlan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
-        is_outdated = load.before.order >= load.applied.order if load.before else not load.path
+        is_outdated = not self._is_wanted(load) if load.before else not load.path
         if is_outdated or self._state.doubters or (self._state.mismatches & {"files", "source"} and not load.adapter):
             raise PutOffError
         planner = self._loader.plan if load.path else self._loader.plan_without_files
@@ -193,6 +193,16 @@ class VersionSwitch:
                 pass
         return plan
 
+    def _is_wanted(self, load: Load) -> bool:
+        """A hold may be set, moved or released during an update."""
+        if load.before is None or self._state.streams[load.stream].may_move(load.before, load.applied):
+            return True
+        return (
+            bool(load.path)
+            and self._loader.on_demand
+            and self._context.must_prepare(self._context.followers[load.stream])
+        )
+
     @contextlib.asynccontextmanager
     async def _checked(self, load: Load) -> AsyncIterator[None]:
         """Hold the engine lock. Raises PutOffError unless the engine is still as it was when `load` was planned."""
@@ -201,6 +211,8 @@ class VersionSwitch:
             async with self._context.engine_lock:
                 await self._monitor.poll()
                 if self._state.why(Fault.DOWN, Fault.SUSPENDED) or self._gate.applied(load.stream) != load.before:
+                    break
+                if not self._is_wanted(load):
                     break
                 if not self._state.unavailable:
                     yield
@@ -214,7 +226,7 @@ class VersionSwitch:
         """Return whether the cached prefixes can outlive this update, if no request prevents it."""
         if load.adapter and self._state.streams[load.stream].lost:
             return True  # otherwise each retry would make the other streams' requests prefill again
-        if not self.prefixes.may_carry(load.before, load.applied):
+        if self._state.streams[load.stream].hold is not None or not self.prefixes.may_carry(load.before, load.applied):
             return False
         reloads = plan.method == "full" or plan.reload or plan.check
         return not reloads or await self._context.engine.reloads_with_cache()
@@ -224,13 +236,17 @@ class VersionSwitch:
         """Drain, close the gate and pause. Gives `load` with what that has settled, and the time of the drain's end."""
         gate, engine = self._gate, self._context.engine
         drain = Drain.STREAM if load.adapter else Drain.ALL if self._quiesce or not engine.pauses else Drain.BROKEN
+        # What is cached under an older version's key may come from later weights, and no label can say "9, then 5".
+        is_held = self._state.streams[load.stream].hold is not None
+        goes_back = load.applied.order < load.before.order if load.before else is_held
+        drain = Drain.ALL if goes_back else drain
         cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
         load_s, guard = self._context.limits.load_s, partial(self._checked, load)
         gate.dispatch(Stepped(load.stream, Event.HELD))
         async with gate.closed(
             load.stream, load.applied.order, drain, drain_s=self.drain_s, cut=cut, load_s=load_s, guard=guard
         ):
-            drained_s, flush = time.monotonic(), self._state.needs_flush(load.stream)
+            drained_s, flush = time.monotonic(), goes_back or self._state.needs_flush(load.stream)
             keep = may_keep and not (flush or (self.prefixes.media_requests and not plan.keep_cache))
             idle = flush or drain is Drain.ALL
             async with self._pauses.for_update(idle=idle, keep_cache=keep or plan.keep_cache, flush=flush):

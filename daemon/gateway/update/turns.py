@@ -63,7 +63,7 @@ class Turns:
     def current(self) -> Restart | None:
         """Take note of the engine's version, and return the restart that is still needed."""
         if applied := self._state.model.applied:
-            self.restarts.confirmed(applied.order)
+            self.restarts.confirmed(applied.order if self._state.model.hold is None else (0, 0))  # it may go back
         return self.restarts.needed
 
     def turn(self) -> Turn:
@@ -91,7 +91,7 @@ class Turns:
                     return  # it has no weights to go on with
                 elif cause := self.restarts.back_off(time.monotonic()):
                     queue, why = None, f"that failed here: {cause}"
-                elif self.percent >= 100:
+                elif self.percent >= 100 or self._state.model.hold is not None:
                     return
                 else:
                     queue = queue or TurnQueue(TurnLimits(self.percent, self._restart_s), time.monotonic())
@@ -150,6 +150,8 @@ class Turns:
         """Return whether the old version is not served anyway, or a barrier, a trainer or most requests wait."""
         model, follower = self._state.model, self._context.model
         if self.percent >= 100 or model.applied is None or "trainer" in self._state.holds or self.is_unready():
+            return True
+        if model.hold is not None:  # the fleet does not count on it
             return True
         known = [follower.head or (0, 0), *((each.epoch, each.version) for each in follower.held)]
         newer = {order[1] for order in known if order > model.applied.order}

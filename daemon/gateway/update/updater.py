@@ -28,14 +28,26 @@ from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
-from ..core.events import Aimed, Compared, Diagnosed, Ended, Failed, FilesNeeded, Followed, Refused, Stepped
+from ..core.events import (
+    Aimed,
+    Compared,
+    Diagnosed,
+    Ended,
+    Failed,
+    FilesNeeded,
+    Followed,
+    HoldChanged,
+    Refused,
+    Stepped,
+)
 from ..core.state import NOT_CHECKED_YET, Fault
-from ..core.transitions import Event
+from ..core.transitions import Event, State
 from ..drivers.base import Engine, EngineError
 from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, identity, next_version
 from .checks.doubt_check import DoubtCheck
 from .checks.engine_health import EngineHealth
+from .checks.engine_settings import SettingsCheck
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
 from .checks.verifier import EngineVerifier
@@ -77,13 +89,16 @@ class Updater:
         self.limits = engine.limits
         self.context = context = UpdateContext(engine, gate, group, self.loader, self.limits, watch_s)
         self.pauses, self.slots, self.health = PauseControl(context), SlotHealth(context), EngineHealth(context)
+        self.settings = gate.screen = SettingsCheck(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
         self.doubt_check = DoubtCheck(context, self.slots, self.switch.on_overwritten_weights)
         self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns, self.old_files = self.switch.turns, OldFiles(context)
-        self.notes: list[Callable[[], str]] = [self.turns.note]
+        self.notes: list[Callable[[], str]] = [self.turns.note, self._hold_note]
         """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
+        self.on_hold: Callable[[], None] = lambda: None
+        """Called when a hold is set, moved or released."""
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
         self._failed_stops = 0
@@ -107,9 +122,24 @@ class Updater:
             self.gate.dispatch(Followed(each.target.stream, each.target.adapter))
 
     def wake(self) -> None:
-        """React to a change in a follower's versions or doubts."""
+        """React to a change in a follower's versions, doubts or hold."""
+        for stream, follower in self.context.followers.items():
+            if follower.hold != self.state.streams[stream].hold:
+                self._hold_changed(follower)
         self.slots.check_doubts()
         self.gate.changed()
+
+    def _hold_changed(self, follower: Follower) -> None:
+        self.gate.dispatch(HoldChanged(follower.target.stream, follower.hold))
+        self.on_hold()
+
+    def _hold_note(self) -> str:
+        return next((each.hold_problem for each in self.followers if each.hold_problem), "")
+
+    def is_settled(self, follower: Follower) -> bool:
+        """Return whether a stream has no update under way or due."""
+        stream = self.state.streams[follower.target.stream]
+        return stream.phase is State.IDLE and self._next(follower) is None
 
     def delay(self) -> str:
         """Return what keeps the model from its next version, or ""."""
@@ -117,13 +147,15 @@ class Updater:
 
     def turn(self) -> Turn | None:
         """Return the engine's state in the fleet's turns, if it takes part."""
-        return self.turns.turn() if self.state.model.name else None
+        return self.turns.turn() if self.state.model.name and self.state.model.hold is None else None
 
     def refusal(self, follower: Follower) -> str:
-        """Return why the newest version of a stream on this host was refused, or "".
+        """Return why the held or else the newest version of a stream on this host was refused, or "".
 
         A start takes longer than a step, so one that failed is reported although newer versions have arrived since.
         """
+        if target := follower.hold_target:
+            return self.state.refusals(target.stream).get(target.manifest, "")
         newest = max(follower.held, key=lambda each: (each.epoch, each.version), default=None)
         start = "" if follower.target.adapter else next(iter(self.state.failed_starts.values()), "")
         return start if newest is None else self.state.refusals(newest.stream).get(newest.manifest, start)
@@ -139,6 +171,7 @@ class Updater:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.monitor.run())
                 tasks.create_task(self.health.run())
+                tasks.create_task(self.settings.run())
                 for follower in self.followers:
                     tasks.create_task(self._follow(follower))
                     tasks.create_task(self.slots.watch(follower))
@@ -155,7 +188,7 @@ class Updater:
         while True:
             applied = self.state.model.applied
             skips_files = self.context.uses_sums(follower) if follower.on_demand else self.loader.may_skip_files
-            if applied is None or applied is asked or not skips_files:
+            if applied is None or applied is asked or not skips_files or follower.hold is not None:
                 await self.gate.wait()
             elif await follower.await_delta(applied):
                 asked = applied
@@ -171,6 +204,8 @@ class Updater:
                 await asyncio.sleep(0)
                 continue
             is_behind = follower.head is not None and (stream.applied is None or follower.head > stream.applied.order)
+            is_behind &= follower.hold is None
+            follower.is_apart &= bool(version) or follower.hold is not None
             self.turns.end_reload(stream.name, goes_on=bool(version or (is_behind and not self.refusal(follower))))
             self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
             await self.gate.wait(self.context.watch_s)
@@ -182,9 +217,32 @@ class Updater:
         stream = follower.target.stream
         applied, refused = self.gate.applied(stream), self.state.refusals(stream)
         known = [*follower.held, follower.ahead] if applied and follower.ahead else follower.held
+        if follower.hold is not None:
+            if files := self._preparation(follower):
+                return files
+            if (
+                applied
+                and follower.current
+                and applied.order > follower.current
+                and self.context.must_prepare(follower)
+            ):
+                return None  # its own version's files are still being written
+            if target := follower.hold_target:
+                return None if target.manifest in refused or identity(target) == applied else target
+            known = [each for each in follower.held if each.version <= follower.hold]
         usable: list[Order] = [(each.epoch, each.version) for each in known if each.manifest not in refused]
         order = next_version(None if applied is None else applied.order, usable, self.gate.waiting(stream))
         return None if order is None else follower.find(order) or follower.ahead
+
+    def _preparation(self, follower: Follower) -> VersionInfo | None:
+        """Return the files from which a held engine prepares for relative deltas, in an update that may be empty."""
+        if (applied := self.state.model.applied) is None or not self.context.must_prepare(follower):
+            return None
+        refused = self.state.refusals(follower.target.stream)
+        later = [
+            each for each in follower.held if identity(each).order >= applied.order and each.manifest not in refused
+        ]
+        return min(later, key=lambda each: (not each.path, identity(each).order), default=None)
 
     async def _try(self, follower: Follower, newest: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""
@@ -195,7 +253,7 @@ class Updater:
                 await self._with_files(follower, version, "an adapter is loaded from its files")
             else:
                 await self._prepare_model(follower, version)
-                if stream.applied is None and (files := await self._files_before(newest)):
+                if stream.applied is None and stream.hold is None and (files := await self._files_before(newest)):
                     version = files
                     await self._with_files(follower, files, stream.lost or _NO_VERSION)
                     await self.old_files.aim(newest)
@@ -269,7 +327,7 @@ class Updater:
 
     def _may_stop(self, follower: Follower, stop: VersionInfo, reason: str) -> bool:
         """Whether to take the files of a stop on the way, which are needed for this reason."""
-        if not (stop.path or stop.on_demand) or stop.manifest == self._not_held:
+        if not (stop.path or stop.on_demand) or stop.manifest == self._not_held or follower.hold is not None:
             return False
         if reason == CHECK_REASON or not self.context.uses_sums(follower):
             return True
@@ -286,7 +344,7 @@ class Updater:
             if goal and (order := identity(goal).order) < identity(version).order:  # a later one may need a restart
                 end = follower.find(order) or msgspec.structs.replace(goal, path=None, on_demand=False)
             stop = await follower.first_stop(applied, end)
-        elif self._loads_without_stop or (goal and not follower.limits_deltas):
+        elif self._loads_without_stop or follower.hold is not None or (goal and not follower.limits_deltas):
             stop = version
         else:
             stop = await follower.absolute_stop(applied, version, may_grow=self._may_grow(follower))

@@ -179,10 +179,11 @@ class RelativeSteps:
         words: Mapping[str, str],
         check: Callable[[], None],
         folder: Path,
+        end: Transition | None = None,
     ) -> RelativeDelta:
         """Return the finished delta along `route`, in memory or in `folder`. `start` leads to its source.
 
-        A patch that leads to the version reached so far is undone, which must not be the last one.
+        A patch that leads to the version reached so far is undone. If the last one is, `end` leads to the result.
 
         `check` is called between steps, and may raise to end the work. Raises LoadInFullError with the cause,
         NoSpaceError, and what reading a patch raises.
@@ -194,12 +195,12 @@ class RelativeSteps:
             delta, patch_bytes = None, sum(map(size_of, route))
             if is_begun or self._fits(self.layout_of(start), patch_bytes * min(len(route), 2)):  # chains are merged
                 with suppress(NoSpaceError, OSError):
-                    delta = self._make(start, route, words, check, None)
+                    delta = self._make(start, route, words, check, None, end)
             if delta is None:
                 self._memory = DeltaMemory()
                 if self._begun is not None and self._begun.log.buffer.folder is None:
                     self._begun = None
-                delta = self._make(start, route, words, check, folder)
+                delta = self._make(start, route, words, check, folder, end)
             if len(route) == 1:
                 self._growth = min(delta.buffer.used_bytes / max(patch_bytes, 1), 4 * DECODED_PER_PATCH_BYTE)
             return delta
@@ -241,9 +242,11 @@ class RelativeSteps:
         words: Mapping[str, str],
         check: Callable[[], None],
         folder: Path | None,
+        end: Transition | None,
     ) -> RelativeDelta:
         layout, logs, at, begun = self.layout_of(start), list[StepLog](), start.target, None
-        sums = [self._sums(each, self.layout_of(each)) for each in (start, route[-1] if route else start)]
+        end = end or (route[-1] if route else start)
+        sums = [self._sums(each, self.layout_of(each)) for each in (start, end)]
         if route and route[0].source == at:
             self._taken = route[0].attempt
             if self._begun is not None and self._begun.attempt == self._taken:
@@ -256,7 +259,8 @@ class RelativeSteps:
             with _explained(patch):
                 self._complete(decoding, patch, check, undone=undone)
             logs.append(decoding.log)
-        delta = RelativeDelta(layout, buffer, logs, sums, self._threads)
+        _check_tensors(layout, last := self.layout_of(end), end)
+        delta = RelativeDelta(layout, buffer, logs, sums, self._threads, last)
         delta.finish(words, check)
         return delta
 

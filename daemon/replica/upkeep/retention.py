@@ -335,9 +335,11 @@ class Retention:
         return vital | chain | _attempts(from_slot)
 
     def _in_use(self, replica: Replica) -> set[bytes]:
-        """Return the publish IDs of the patches that a download, a build, a read or a pending step needs."""
+        """Return the publish IDs of the patches that a download, a build, a read, a hold or a pending step needs."""
         used = {*self._driver.view.planned(replica.stream), *replica.schedule.needed()}
         used |= replica.reader.patches.kept.keys()
+        for held in replica.rebuilds.catch_up.held:
+            used |= {each.attempt for each in self._driver.swarm.gossip.routes(replica.stream) if held.needs(each)}
         return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
 
     async def _trim(self, replica: Replica, head: bytes, free_bytes: int) -> None:

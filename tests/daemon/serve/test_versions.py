@@ -255,3 +255,19 @@ async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatc
         copy = OlderCopy(None, client, "qwen", cluster.root / "qwen.0", print)
         with pytest.raises(StorageFailedError, match=r"restoring it needs \d+ B, and .* has \d+ B free"):
             await holds.enter_async_context(copy.holding(identity(oldest)))
+
+
+@pytest.mark.extended
+async def test_a_held_engine_starts_on_its_version_also_after_a_crash_and_for_an_older_config(root):
+    async with cluster_of(root, slots=1, rebuild="on_demand") as cluster:
+        for size in 1, 2, 2:
+            await cluster.publish(GOOD | {"vocab_size": size})
+        async with cluster.serve("--hold", "2") as serve:
+            await serve.serving(2)
+            assert await generated(serve) == (2, 2)
+            assert (await serve.ask("/patchswarm/hold", {"version": 1, "wait_s": 100}))[1]["reached"]
+            crash(serve)
+            await serve.serving(1, starts=3)
+            assert (starts(serve), await generated(serve)) == ([2, 1, 1], (1, 1))
+            assert (await serve.ask("/patchswarm/hold", {"version": None, "wait_s": 100}))[1]["reached"]
+            assert await generated(serve) == (3, 3)

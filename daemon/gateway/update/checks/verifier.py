@@ -241,7 +241,8 @@ class EngineVerifier:
     def _gives_way(self, follower: Follower) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
         applied = self._gate.applied(follower.target.stream)
-        return bool(applied and follower.head and follower.head > applied.order and not self.schedule.late)
+        is_behind = applied and follower.head and follower.head > applied.order
+        return bool(is_behind and follower.hold is None and not self.schedule.late)
 
     def _serves(self, version: VersionInfo) -> bool:
         applied = self._gate.applied(version.stream)

@@ -1,0 +1,254 @@
+"""Keep the versions at which this host's engines are held, while the stream goes on.
+
+Invariant: a held version can be made from what is on this host. It is in the slot or pending, or a short chain of
+steps leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a copy.
+
+Locking: everything runs on the event loop. One lock covers the records and the copies, and follows the build lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.chain.two_way_paths import Move
+from ...protocol.errors import ProtocolError
+from ...protocol.wire.manifest import Route, Transition
+from ...storage.catalog.database import Catalog
+from ...storage.errors import NoSpaceError, StorageError
+from ...storage.patch.replay import is_reversible
+from ...storage.pins import PinStore, VersionId
+from ..client.errors import InvalidRequestError, LocalError, UnknownVersionError
+from ..client.schemas import HoldInfo, HoldRequest, LeaseInfo, VersionInfo
+from ..net.driver import SwarmDriver
+from ..replica.building.patch_reader import chunk_readers
+from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
+from ..replica.on_demand import MIN_PENDING_BYTES
+from ..replica.replica import Replica
+from ..replica.upkeep.maintenance import going_on
+from ..replica.upkeep.retention import uncounted
+from ..runtime.threads import finish, within
+from .held_copies import HeldCopies, fields_of
+from .service import History
+
+_log: Final = structlog.get_logger(__name__)
+
+MAX_HOLDS: Final = 32
+MAX_STEPS: Final = MAX_PENDING_STEPS // 2
+"""The longest chain that stands in for a copy. With the pending steps, it stays within the gossip window."""
+_UNKNOWN: Final = b"?"
+"""Stands for a version from which no steps lead back."""
+_LOOK_S: Final = 5.0
+_RETRY_S: Final = 30.0
+_FAILURES: Final = (LocalError, StorageError, ProtocolError, OSError)
+
+
+class _Record(msgspec.Struct, frozen=True):
+    version: int | None
+    initial: int | None
+    deleted: int
+    """The stream's last deleted epoch when the hold was set. Another deletion ends the hold."""
+    target: VersionId | None = None
+    """The version with that number, once it has arrived."""
+    copy: VersionId | None = None
+    """The copy from which it is made, or None for the slot."""
+
+
+class StreamHolds:
+    """One stream's holds, by the name of their holder. `run` is its task."""
+
+    def __init__(
+        self, replica: Replica, driver: SwarmDriver, catalog: Catalog, history: History, store: PinStore
+    ) -> None:
+        self._replica, self._driver, self._catalog, self._history = replica, driver, catalog, history
+        self._stream, self._key = replica.stream, f"holds/{replica.stream}"
+        self.copies = HeldCopies(replica, history, store)
+        self._records = msgspec.json.decode(catalog.get(self._key) or b"{}", type=dict[str, _Record])
+        self._failures: dict[str, tuple[Exception, float]] = {}  # with the time of the next try
+        self._reversible: dict[bytes, bool] = {}  # by publish ID
+        self._building = b""
+        self._lock, self._used = asyncio.Lock(), asyncio.Event()
+        replica.before_build = self._before_build
+        self._tell_retention()
+
+    def describe(self) -> list[HoldInfo]:
+        """Return the holds for the stream's status."""
+        return [
+            HoldInfo(
+                name=name,
+                version=each.version,
+                initial=each.initial,
+                target=self._info(each.target) if each.target else None,
+                problem=str(self._failures[name][0]) if name in self._failures else "",
+            )
+            for name, each in self._records.items()
+        ]
+
+    def _info(self, target: VersionId) -> VersionInfo | None:
+        if target.order > self._replica.slots.mark.committed():
+            return None  # the build that brings it is still running
+        path = self.copies.path(target)
+        return VersionInfo(**fields_of(target), proven=bool(path), path=path, on_demand=not path)
+
+    def target(self, version: int | None) -> VersionId | None:
+        """Return the held version with this number."""
+        return next((each.target for each in self._records.values() if each.target and each.version == version), None)
+
+    async def put(self, name: str, request: HoldRequest) -> None:
+        """Set, move or release a hold. Raises UnknownVersionError or StorageError, and then changes nothing."""
+        async with self._lock:
+            records = {holder: each for holder, each in self._records.items() if holder != name}
+            self._used.set()
+            with contextlib.ExitStack() as kept:
+                if request.version is not None or request.initial is not None:
+                    if len(records) >= MAX_HOLDS:
+                        raise InvalidRequestError(f"{self._stream} has {MAX_HOLDS} holds here", remedy="release one")
+                    record = _Record(request.version, request.initial, self._deleted, self.target(request.version))
+                    records[name] = await self._secured(record, kept)
+                self._failures.pop(name, None)
+                await self._save(records)
+
+    async def lease(self, target: VersionId, ttl_s: float) -> LeaseInfo:
+        """Lease a verified copy of a held version, which is made if there is none."""
+        async with self._lock:
+            self._used.set()
+            await self.copies.provide(target)
+            return self.copies.lease(target, ttl_s)
+
+    async def run(self) -> None:
+        """Look after the holds whenever the stream has moved, until cancelled."""
+        changed = self._replica.versions.changes()
+        while True:
+            if not (self._records or self.copies.stored):
+                self._used.clear()
+                await self._used.wait()
+            await within(_LOOK_S, changed.wait())
+            changed = self._replica.versions.changes()
+            async with self._lock:
+                if not uncounted(self._driver, self._stream):  # after a start, stored steps would seem to be missing
+                    await self._tend()
+
+    async def _before_build(self, manifest: bytes | None) -> None:
+        async with self._lock:
+            self._building = manifest or b""
+            if self._records and self._replica.pending.base():
+                await self._tend(manifest or _UNKNOWN)
+
+    @property
+    def _deleted(self) -> int:
+        return self._driver.swarm.gossip.deleted.get(self._stream, 0)
+
+    async def _tend(self, coming: bytes = b"") -> None:
+        """A failure is reported and tried again. It never keeps the host from following the stream."""
+        records = {name: each for name, each in self._records.items() if each.deleted >= self._deleted}
+        with contextlib.ExitStack() as kept, going_on("holds not saved"):
+            for name, record in records.items():
+                before, retry_s = self._failures.get(name, (None, 0.0))
+                if time.monotonic() < retry_s and not (coming and self._replica.on_demand):
+                    continue
+                try:
+                    records[name] = await self._secured(record, kept, coming)
+                    self._failures.pop(name, None)
+                except _FAILURES as error:
+                    self._failures[name] = error, time.monotonic() + _RETRY_S
+                    if type(error) is not type(before):
+                        about = {"stream": self._stream, "version": record.version}
+                        _log.error("a held version cannot be kept", **about, reason=str(error))
+            await self._save(records)
+
+    async def _save(self, records: dict[str, _Record]) -> None:
+        async def store() -> None:
+            await asyncio.to_thread(self._catalog.put, self._key, msgspec.json.encode(records))
+            self._records = records
+
+        try:
+            if records != self._records:
+                await finish(store())
+        finally:
+            self._tell_retention()
+        with going_on("the copy of a held version was not deleted"):
+            await self.copies.keep_only({one for each in records.values() for one in (each.target, each.copy) if one})
+
+    def _tell_retention(self) -> None:
+        """A disk that has no room for a copy must not fill up with steps instead."""
+        cramped = {name for name, (error, _) in self._failures.items() if isinstance(error, NoSpaceError)}
+        self._replica.rebuilds.catch_up.held = [
+            HeldVersion(each.target.order, each.target.manifest, each.copy and each.copy.order, name not in cramped)
+            for name, each in self._records.items()
+            if each.target
+        ]
+
+    async def _secured(self, record: _Record, kept: contextlib.ExitStack, coming: bytes = b"") -> _Record:
+        """Return a record whose version can be made here, also once the slot has the version `coming`."""
+        replica, view = self._replica, self._driver.view
+        base, newest = replica.pending.base(), replica.slots.mark.committed()
+        coming = coming or (self._building if replica.schedule.rebuilding is not None else b"")
+        if record.version is None or base is None:
+            return record
+        slot, order = coming or base.manifest, base.order
+        if manifest := view.manifest(coming):
+            order = manifest.epoch, manifest.version
+        if (target := await self._find(record, max(newest, order))) is None:
+            return record
+        record = replace(record, target=target, copy=target)
+        if self.copies.path(target):
+            return record
+        is_pending = target.order > order and any(step.target == target.manifest for step in replica.pending.steps)
+        if target.manifest == slot or (is_pending and slot != _UNKNOWN):
+            return replace(record, copy=None)
+        paths = replica.reader.paths_to(target.manifest)
+        recent = [each for each in self.copies.stored if view.lag(self._stream, each.order).versions <= 2 * MAX_STEPS]
+        for copy in None, *filter(self.copies.path, recent):
+            with contextlib.suppress(StorageError, ProtocolError):
+                path = paths.path(copy.manifest if copy else slot)
+                if await self._will_do(path, target, kept, backward=copy is None) and target.epoch == order[0]:
+                    return replace(record, copy=copy)
+        await self.copies.provide(target)
+        return record
+
+    async def _find(self, record: _Record, newest: tuple[int, int]) -> VersionId | None:
+        """Return the version that a hold's number means, or None if that is yet to come."""
+        assert record.version is not None
+        try:
+            found, _ = await self._history.find(self._stream, record.version)
+        except UnknownVersionError:
+            if record.target is None and record.version <= newest[1]:
+                raise
+            return record.target
+        is_outdated = record.target is not None and record.target.epoch > found.epoch
+        return record.target if found.order > newest or is_outdated else found
+
+    async def _will_do(
+        self, path: Sequence[Move], target: VersionId, kept: contextlib.ExitStack, *, backward: bool
+    ) -> bool:
+        """Fetch a short chain of steps in one direction, and return whether it gives every byte of `target`."""
+        steps, supply = [move.patch for move in path], self._replica.reader.patches
+        if not 0 < len(steps) <= MAX_STEPS or sum(map(size_of, steps)) > max(target.size_bytes, MIN_PENDING_BYTES):
+            return False
+        if any(move.backward != backward or move.patch.kind is not Route.STEP for move in path):
+            return False
+        kept.enter_context(supply.keeping(steps))
+        await supply.fetch(steps)
+        first = await supply.patch_to(target.manifest if backward else path[0].start)
+        return not backward or await finish(asyncio.to_thread(self._can_undo, steps, first))
+
+    def _can_undo(self, steps: Sequence[Transition], first: Transition) -> bool:
+        """Return whether steps lose nothing of the version that `first` leads to. Blocks."""
+        known, layout_of = self._reversible, self._replica.steps.layout_of
+        for step, parent in zip(steps, [*steps[1:], first], strict=True):
+            if step.attempt not in known:
+                is_alike = layout_of(step).root() == layout_of(parent).root()
+                known[step.attempt] = is_alike and all(map(is_reversible, chunk_readers(self._replica.store, step)))
+                if len(known) > 2 * MAX_PENDING_STEPS:
+                    del known[next(iter(known))]
+            if not known[step.attempt]:
+                return False
+        return True
