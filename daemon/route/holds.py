@@ -82,7 +82,9 @@ class Holds:
             self._complete_s = time.monotonic() + RETURN_S
         if fleet is None:
             return
-        self._hosts, self._nameless, self._held = fleet.hosts, nameless, {}
+        self._hosts, self._nameless = fleet.hosts, nameless
+        reported = (each.held_at for host in fleet.hosts if host.online for each in host.gateways)
+        self._held = {version: [] for version in reported if version is not None}  # also while the gateway is down
         for gateway in self._selector.gateways:
             if gateway.held_at is not None:
                 self._held.setdefault(gateway.held_at, []).append(gateway)
@@ -110,6 +112,10 @@ class Holds:
         """
         version = self._oldest if attempt >= _HELD_ATTEMPTS else None if is_passed else self._usual
         return version is not None and constraint.first_from(version) is not None
+
+    def is_named(self, constraint: Constraint) -> bool:
+        """Return whether a constraint names any host's hold."""
+        return any(map(constraint.names, self._held))
 
     def named_by(self, constraint: Constraint, session: bytes, attempt: int) -> list[Gateway]:
         """Return the gateways whose hold a constraint names, in the order in which this attempt tries them."""
@@ -150,14 +156,11 @@ class Holds:
                     return reply.response()
             states = [_state(host, each, call) for each in replies]
             reached = all(each.reached for each in states)
-            await self._until_reported(host, ids, call.version, is_served=reached)
+            reason = next((each.reason for each in states if not each.reached), "")
+            if (reached or not call.wait_s) and not await self._is_reported(ids, call.version, is_served=reached):
+                raise NoGatewayError(f"{host.name} does not report the change yet" + (reason and f": {reason}"))
         result = HostHold(
-            stream=self._stream,
-            host=host.name,
-            node=host.node,
-            version=call.version,
-            reached=reached,
-            reason=next((each.reason for each in states if not each.reached), ""),
+            stream=self._stream, host=host.name, node=host.node, version=call.version, reached=reached, reason=reason
         )
         return web.Response(body=msgspec.json.encode(result), content_type="application/json")
 
@@ -203,17 +206,18 @@ class Holds:
                     return await self._fan_out.send(target, request, HOLD_PATH, {}, body)
         return None
 
-    async def _until_reported(self, host: FleetHost, ids: list[str], version: int | None, *, is_served: bool) -> None:
-        """The caller's next request or barrier must find the fleet as the call has left it."""
+    async def _is_reported(self, ids: list[str], version: int | None, *, is_served: bool) -> bool:
+        """Wait for the fleet's list, because the caller's next request or barrier must find the change there."""
         until_s = time.monotonic() + _REPORT_S
         while time.monotonic() < until_s:
             shown = [each for each in self._selector.gateways if each.id in ids and each.held_at == version]
             if is_served and version is not None:
                 shown = [each for each in shown if _serves(each, version)]
             if len(shown) == len(ids):
-                return await self._resync()
+                await self._resync()
+                return True
             await asyncio.sleep(_POLL_S)
-        raise NoGatewayError(f"{host.name} has accepted the call, but the fleet's reports do not show that yet")
+        return False
 
 
 def _state(host: FleetHost, reply: Reply | None, call: HoldRequest) -> HoldState:

@@ -175,14 +175,14 @@ class Placement:
             raise InvalidRequestError(f"{HELD_HEADER} needs a version", remedy="add X-Weight-Version-Exact")
         began_s = time.monotonic()
         while True:
-            named = self._holds.named_by(constraint, session_of(request.headers), made)
-            if not (named or is_required):
+            if not ((is_named := self._holds.is_named(constraint)) or is_required):
                 return None
+            named = self._holds.named_by(constraint, session_of(request.headers), made)
             if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
                 return response
-            wait_s = (WAIT_S if named else RETURN_S) if constraint.wait_s is None else constraint.wait_s
+            wait_s = (WAIT_S if is_named else RETURN_S) if constraint.wait_s is None else constraint.wait_s
             if time.monotonic() >= began_s + wait_s / attempts(request):
-                raise NoGatewayError(f"no {'reachable ' if named else ''}host is held at {constraint}")
+                raise NoGatewayError(f"no {'reachable ' if is_named else ''}host is held at {constraint}")
             await asyncio.sleep(_POLL_S)
 
     async def _first_to_accept(self, waiting: HeldRequest, gateways: list[Gateway]) -> web.StreamResponse | None:

@@ -75,3 +75,20 @@ def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, r
         downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})
         downgraded.start()
         assert downgraded.client.wait("qwen", 1, 120)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [THIRD, FIFTH])
+def test_a_released_head_neither_awaits_a_held_host_nor_lists_it_for_its_router(root, tmp_path, release):
+    with Fleet(root) as fleet:
+        for name, program in {"head": released_command(release), "free": CURRENT, "held": CURRENT}.items():
+            add(fleet, name, program).start()
+        client, steps = fleet.head.client, checkpoints(tmp_path)
+        for name, version, held in ("held", 1, {"qwen": 1}), ("free", 2, {}):
+            client.publish(next(steps), stream="qwen")
+            served = {"qwen": ServedVersion(epoch=1, version=version)}
+            fleet.nodes[name].client.register_gateway("g", Registration(streams=served, held=held, ttl_s=600))
+        client.wait_fleet("qwen", 2, hosts=2, until="committed")
+        assert client.wait_fleet("qwen", 2).total == 1
+        assert [each.serving for host in client.fleet("qwen").hosts for each in host.gateways] == [2]

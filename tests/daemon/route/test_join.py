@@ -18,6 +18,7 @@ from local_fleet import COMMAND, clean_environment, free_port
 from support.cleaner import clean
 from support.homes import STREAM, Cluster
 
+import patchswarm
 from daemon.gateway import host
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -137,8 +138,12 @@ async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
         assert not (b.home / "patchswarm.sock").exists()
         assert (await cluster.gateway.ask("/is_paused")).json()["is_paused"]
         await a.call("/resume")
-        assert await a.version() == 2
+        endpoint, name = f"{b.client.url},{a.client.url}", cluster.host.driver.node.hex()
+        hold = await asyncio.to_thread(patchswarm.hold, endpoint, name, 1, force=True, timeout_s=30)
+        assert (await complete(a.client, hold.headers)).headers["X-Weight-Version"] == "1"
+        await asyncio.to_thread(patchswarm.release, endpoint, name, timeout_s=30)
         await barrier(2)
+        assert await a.version() == 2
         async with AsyncClient(a.home / "patchswarm.sock") as client:
             assert (await client.wait_fleet(STREAM, timeout_s=30)).version == 2
         routers = [each for each in gossip.nodes.values() if each.is_router]

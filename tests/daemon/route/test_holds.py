@@ -1,0 +1,190 @@
+"""Held hosts, through `route` and HAProxy on a real fleet."""
+
+import asyncio
+import gzip
+import json
+import re
+import socket
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+from daemon.route.test_haproxy import complete
+from daemon.route.test_join import cluster_behind_nat
+from daemon.route.test_placement import SIZES, fleet, router_of  # noqa: F401
+from daemon.single import member_of, until
+from local_fleet import free_port
+from msgspec.structs import replace
+from prometheus_client import generate_latest
+from support.homes import STREAM
+
+import patchswarm
+from daemon.route import test_workers
+from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.gateway.constraint import Constraint
+from patchswarm.daemon.route import holds
+from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
+
+pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
+GUIDE = Path(__file__).parents[3] / "docs" / "evaluation.md"
+
+
+@pytest.fixture
+async def run(fleet, monkeypatch):  # noqa: F811
+    """`trainee` and `teacher` are engines of the head, and `judge` is on a host that only dials out."""
+    monkeypatch.setattr(holds, "RETURN_S", 0)
+    names = ("trainee", "teacher", "judge")
+    hosts = {name: await fleet.join(tunneled=name == "judge", wait_on_update_calls=True) for name in names}
+    router = await fleet.router(max_lag=99)
+    await router.using(3)
+
+    async def step(version):
+        await fleet.publish("qwen", version)
+        return await fleet.client.wait_fleet("qwen", version, timeout_s=20)
+
+    async def who(headers=None, size=1, **constraint):
+        """Return the engine that has run a request, and the weights that it has used."""
+        before = {name: len(each.engine.generated) for name, each in hosts.items()}
+        answer = await complete(router, headers, prompt="x" * size, weight_version=constraint)
+        assert answer.status == 200, answer.body
+        (name,) = (name for name, each in hosts.items() if len(each.engine.generated) > before[name])
+        return name, int(answer.json()["choices"][0]["text"].split()[0])
+
+    calls = {name: partial(asyncio.to_thread, getattr(patchswarm, name), router.url) for name in ("hold", "release")}
+    return SimpleNamespace(router=router, client=fleet.client, step=step, who=who, **hosts, **calls)
+
+
+async def command(*words):
+    return await asyncio.to_thread(CliRunner().invoke, main, [str(each) for each in words])
+
+
+async def test_an_evaluation_and_a_teacher_run_beside_training(run, head):
+    sessions = [{"X-Session-Id": str(number)} for number in range(3)]
+    assert len({await run.who(each) for each in sessions}) == 3
+    await run.hold(run.teacher.url, 1)
+    await run.step(2)
+    held = await run.hold(run.judge.url, 2)
+    assert await run.hold(held.node[:10], 2) == held
+    assert {await run.who(each) for each in sessions} == {("trainee", 2)}
+    assert await run.who(min_version=2, max_version=2) == await run.who(exact_version=2) == ("trainee", 2)
+
+    await run.judge.engine.allow(0)
+    evaluation = asyncio.create_task(complete(run.router, held.headers))
+    await until(lambda: run.judge.engine.running)
+    assert (await run.router.ask("/pause", {})).headers["X-Patchswarm-Gateways"] == "1/1"
+    assert (await run.step(3)).total == 1
+    await run.judge.engine.allow(None)
+    assert (await evaluation).json()["choices"][0]["text"] == "2 2 "
+    async with asyncio.timeout(20):  # the paused host would keep any request that went there first
+        await until(lambda: "2)" in run.router.haproxy._held_pattern)
+        for size in SIZES:
+            assert await run.who(size=size, exact_version=2) == ("judge", 2)
+            assert await run.who({"X-Weight-Version-Any-Of": "0, 1"}, size) == ("teacher", 1)
+    await run.router.ask("/resume", {})
+    assert {await run.who(size=size, min_version=1, max_version=3) for size in SIZES} == {("trainee", 3)}
+    packed = gzip.compress(json.dumps({"prompt": "x" * 999, "weight_version": {"exact_version": 1}}).encode())
+    answer = await run.router.ask("/v1/completions", data=packed, headers={"Content-Encoding": "gzip"})
+    assert answer.headers["X-Weight-Version"] == "1"
+
+    table = (await command("fleet", "--stream", "qwen", "--socket", head.config.local.socket)).output
+    states = {line.partition(" ago")[2].strip() for line in table.splitlines()[1:]}
+    assert states == {f"{run.teacher.url} held at 1, current", "held at 2"}
+    assert "qwen: an engine is held at 1\n" in (await command("status", "--socket", head.config.local.socket)).output
+    assert (await run.client.wait_fleet("qwen", until="committed")).total == 1
+    status = await run.client.fleet("qwen")
+    metrics = generate_latest(FleetCollector(lambda: [status])).decode()
+    assert re.findall(r"_(serving|held)_version\{.*\} (\d)", metrics) == [("serving", "3"), ("held", "2")]
+    assert re.findall(r'state="(?:online|serving)".* (\d)', metrics) == ["1", "1"]
+    scaling = (await run.router.ask("/patchswarm/router/metrics")).body.decode()
+    assert re.findall(r"hosts\{.* (\d)", scaling) == ["2", "1", "0", "0"]  # held, serving, loading and unavailable
+
+    exec(re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1], guide := {})
+    back = await asyncio.to_thread(guide["evaluate"], run.router.url, held.node, 1, {"prompt": "hi", "max_tokens": 1})
+    assert back["choices"][0]["text"] == "1 "
+    assert {await run.who(exact_version=1) for _ in range(30)} == {("teacher", 1), ("judge", 1)}
+    assert len({await run.who(sessions[0], exact_version=1) for _ in range(8)}) == 1
+    assert (await complete(run.router, weight_version={"exact_version": 2})).status == 409
+
+    released = await command("release", held.node, "--endpoint", f"127.0.0.1:{free_port()},{run.router.url}")
+    assert f"{held.host} follows the latest version of qwen\n" in released.output
+    assert (await run.step(4)).total == 2
+    assert {await run.who() for _ in range(4)} == {("trainee", 4), ("judge", 4)}
+
+
+async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run):
+    await run.step(2)
+
+    async def train(size):
+        while not moving.done():
+            answer = await complete(run.router, prompt="x" * size, weight_version={"min_version": 2})
+            assert answer.status == 200, answer.body
+            assert answer.json()["choices"][0]["text"] == "2 2 "
+
+    moving = asyncio.gather(run.hold(run.judge.url, 1), run.hold(run.teacher.url, 1))
+    await asyncio.gather(moving, *map(train, SIZES))
+
+    served = {"qwen": ServedVersion(epoch=1, version=2)}  # like an older gateway, an engine has no route for holds
+    await run.client.register_gateway("old", Registration(url=run.judge.engine.url, streams=served, problem="old"))
+    for name, version, message in (
+        (run.trainee.url, 2, "would leave no host for training"),
+        ("gpu-77", 2, "has no host 'gpu-77', only "),
+        (moving.result()[0].host, 2, "names 2 hosts; give one of the node IDs"),
+        (run.judge.engine.url, 2, "too old to be held"),
+        (run.judge.url, 0, "version 0"),
+        (run.judge.url, -1, "version"),
+        (run.teacher.url, 9, "held at version 9, but is not there after 0 s"),
+    ):
+        with pytest.raises(RolloutError, match=message):
+            await run.hold(name, version, timeout_s=0)
+    with pytest.raises(RolloutError, match="give the address of 'patchswarm route'"):
+        await asyncio.to_thread(patchswarm.hold, run.trainee.url, "gpu-7", 1)
+    assert (await complete(run.router, {"X-Patchswarm-Held": "true"})).status == 400
+    assert await run.who(exact_version=1) == ("judge", 1)
+
+    await run.client.register_gateway("old", None)
+    await run.judge.stop()
+    assert (await run.step(3)).total == 1
+    assert (await complete(run.router, weight_version={"exact_version": 1, "wait_s": 0})).status == 503
+    forced = await command("hold", run.trainee.url, "--version", 3, "--force", "--endpoint", run.router.url)
+    assert " is held at version 3 of qwen\n" in forced.output
+    assert await run.who(exact_version=3) == ("trainee", 3)
+
+
+@pytest.mark.extended
+async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(root):
+    async with cluster_behind_nat(root) as cluster, router_of(cluster.head, STREAM) as router:
+        await cluster.publish({"weights.txt": b"2"}, allow_incomplete=True)
+        name = cluster.host.config.node.name or socket.gethostname()
+        hold = partial(asyncio.to_thread, patchswarm.hold, host=name, version=1, force=True, timeout_s=60)
+        async with (
+            member_of(cluster.head, root, "other", listen=f"127.0.0.1:{free_port()}") as other,
+            router_of(other, STREAM) as unentitled,
+        ):
+            await unentitled.using(1)
+            with pytest.raises(RolloutError, match="patchswarm control grant"):
+                await hold(unentitled.url)
+        await router.using(1)
+        await cluster.stop("head")
+        call = asyncio.create_task(hold(router.url))
+        await cluster.start("head")
+        assert (await complete(router, (await call).headers)).json()["choices"][0]["text"] == "1 1 "
+
+
+async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
+    def held(port, version):
+        host = test_workers.host(port, 9 - version)
+        return replace(host, gateways=[replace(host.gateways[0], held_at=version)])
+
+    hosts = [held(1, 3), held(2, 8), test_workers.host(3), *(test_workers.host(port, 1) for port in range(4, 1003))]
+    status, selector = FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts), test_workers.selector()
+    assert {each.port for each in await selector.select(status)} <= set(range(3, 1003))
+    known = holds.Holds("s", selector, None, None)
+    known.note(status)
+    assert known.passed == [3]
+    assert [each.node for each in known.named_by(Constraint(exact_version=3), b"", 0)] == ["1"]
+    assert not known.named_by(Constraint(min_version=3, max_version=8), b"", 0)
+    prefers = partial(known.prefers_others, Constraint(exact_version=8))
+    assert [prefers(0, is_passed=False), prefers(1, is_passed=True), prefers(4, is_passed=True)] == [True, False, True]
