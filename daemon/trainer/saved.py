@@ -20,6 +20,7 @@ from ..client.errors import BadSourceError
 from ..client.schemas import PublishResult
 from ..errors import BadInputError, reason
 from . import staging
+from .export.adapters import initialization_warnings, saved_settings
 from .export.precision import choose_cast, is_auto, main_dtype, master_warnings
 from .export.side_files import CONFIG, edited_config
 from .file_filter import INDEX_SUFFIX, chosen_files, copy_side_files, files_below, link_side_files
@@ -60,6 +61,8 @@ class SavedCheckpoint:
     """See `precision.may_widen`."""
     reference: Reference | None = None
     """The quantized checkpoint whose format the version gets. It replaces `served`."""
+    base_warnings: Sequence[str] | None = None
+    """What the live model shows of an adapter's base. Without one, the adapter's configuration is judged."""
 
     def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
         """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
@@ -93,8 +96,9 @@ class SavedCheckpoint:
         With `copy`, the result does not depend on the original files. Raises BadInputError or StagingError.
         """
         directory = Path(os.path.abspath(self.directory))  # noqa: PTH100 -- keeps symlinks as given
+        found = initialization_warnings(saved_settings(directory)) if self.base_warnings is None else self.base_warnings
         if not (self.exclude or self.dtype is not None or self.served or self.side_files or self.reference or copy):
-            yield Prepared(directory)
+            yield Prepared(directory, found)
             return
         paths = files_below(directory)
         chosen = chosen_files(paths, self.exclude, duplicates=base)
@@ -102,6 +106,7 @@ class SavedCheckpoint:
             raise BadInputError(f"every file in {directory} is excluded", remedy="check the exclusion patterns")
         stamps = _stamps(directory, chosen)
         specs, recast, warnings = self._plan(directory, chosen)
+        warnings += found
         if len(chosen) == len(paths) and not (recast or copy or self.side_files or self.reference):
             yield Prepared(directory, warnings)
             return

@@ -3,16 +3,34 @@
 from __future__ import annotations
 
 import importlib
+import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 
 _WRAPPERS: Final = re.compile(r"(?<![^.])(?:_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")
-_REWRITES_BASE: Final = ("pissa", "olora", "corda", "loftq", "lora_ga")
-"""Values of `init_lora_weights` that move a part of each base weight into the adapter."""
+_KEEPS_BASE: Final = ("gaussian", "eva", "orthogonal", "mica", "nora")
+"""Initializations that are known to leave the base alone. They matter only where its values cannot be compared."""
+ADVICE: Final = "call merge_adapter() and publish model.get_base_model()"
+
+
+@dataclass(frozen=True)
+class BaseWeights:
+    """The model under an adapter, with its tensors by the names that they have without PEFT."""
+
+    model: Any
+    tensors: dict[str, Any] = field(default_factory=dict)
+    adapted: set[str] = field(default_factory=set)
+    """The weights to which an adapter is added."""
+    replaced: set[str] = field(default_factory=set)
+    """The tensors that may differ from the base: the adapter is merged into them for now, or has its own copy."""
+    quantized: set[str] = field(default_factory=set)
+    """The tensors of quantized layers, which may have been repacked on loading."""
 
 
 def without_wrappers(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -54,10 +72,9 @@ def adapter_state(model: Any, state: Mapping[str, Any], adapter: str, *, resized
     return without_wrappers({prefix + name: tensor for name, tensor in found.items()})
 
 
-def adapter_warnings(model: Any, adapter: str, saved: Mapping[str, Any]) -> list[str]:
-    """Return warnings if the adapter's `saved` tensors and the original base do not add up to the trained model."""
-    prefix, warnings = _missing_prefix(model), []
-    advice = "call merge_adapter() and publish model.get_base_model()"
+def adapter_warnings(model: Any, saved: Mapping[str, Any]) -> list[str]:
+    """Return a warning if tensors are trained that are not among the adapter's `saved` ones."""
+    prefix = _missing_prefix(model)
     trained = [
         name
         for name, parameter in without_wrappers(dict(model.named_parameters())).items()
@@ -65,14 +82,69 @@ def adapter_warnings(model: Any, adapter: str, saved: Mapping[str, Any]) -> list
         and prefix + name not in saved
         and {"_flat_param", "prompt_encoder", *model.peft_config}.isdisjoint(name.split("."))
     ]
-    if trained:
-        warnings.append(
-            f"the adapter does not hold {counted(trained, 'trainable tensor')}: use modules_to_save, or {advice}"
-        )
-    method = getattr(model.peft_config[adapter], "init_lora_weights", None)
-    if isinstance(method, str) and method.lower().startswith(_REWRITES_BASE):
-        warnings.append(f"init_lora_weights={method!r} changed the base weights, which an adapter lacks: {advice}")
-    return warnings
+    if not trained:
+        return []
+    return [f"the adapter does not hold {counted(trained, 'trainable tensor')}: use modules_to_save, or {ADVICE}"]
+
+
+def saved_settings(directory: Path) -> dict[str, Any]:
+    """Return a folder's adapter_config.json, or nothing if it has none that can be read."""
+    try:
+        return dict(json.loads((directory / "adapter_config.json").read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def suspect_option(settings: Mapping[str, Any]) -> str:
+    """Return the option in an adapter's configuration that may rewrite the base weights, or an empty text."""
+    for key in ("init_lora_weights", "init_weights"):
+        if isinstance(method := settings.get(key), str) and method.lower() not in _KEEPS_BASE:
+            return f"{key}={method!r}"
+    return "kasa_config" if settings.get("kasa_config") else ""
+
+
+def initialization_warnings(settings: Mapping[str, Any]) -> list[str]:
+    """Judge an adapter by its configuration, because its base weights cannot be compared."""
+    option = suspect_option(settings)
+    return [f"{option} may have changed the base weights, which an adapter lacks: {ADVICE}"] if option else []
+
+
+def base_weights(model: Any, adapter: str, state: Mapping[str, Any]) -> BaseWeights:
+    """Find the base weights in the state dict of a model with adapters."""
+    classes = _peft_classes(model)
+    inner = model.model if "BaseTuner" in classes else model.get_base_model() if classes else model
+    modules = without_wrappers({f"{name}." if name else "": each for name, each in model.named_modules()})
+    root = next(f"{name}." if name else "" for name, each in model.named_modules() if each is inner)
+    walk = plain_modules(inner, "", _WRAPPERS.sub("", root), _base_child)
+    owners = {live: (plain, module) for plain, live, module in walk}
+    found, biases = BaseWeights(inner), getattr(model.peft_config[adapter], "bias", "none")
+    for live, tensor in without_wrappers(state).items():
+        key = live.rpartition(".")[2]
+        if (prefix := live.removesuffix(key)) not in owners:
+            continue
+        plain, module = owners[prefix]
+        layers = [modules.get(prefix[: each.start()]) for each in re.finditer(r"base_layer\.", prefix)]
+        merged = {name for each in layers for name in getattr(each, "merged_adapters", ())}
+        has_copy = "original_module." in prefix or ("bias" in key and biases != "none" and (layers or biases == "all"))
+        found.tensors[name := plain + key] = tensor
+        if layers and "bias" not in key:
+            found.adapted.add(name)
+        if merged == {adapter} or has_copy:
+            found.replaced.add(name)
+        if any(map(_is_quantized, module.parameters(recurse=False))):
+            found.quantized.add(name)
+    return found
+
+
+def _is_quantized(parameter: Any) -> bool:
+    # bitsandbytes can keep its 4-bit values in a tensor of any dtype.
+    return hasattr(parameter, "quant_state") or parameter.dtype.itemsize == 1 or not parameter.is_floating_point()
+
+
+def _base_child(module: Any, _prefix: str) -> str | None:
+    """Return the child that has a PEFT layer's original weights, or None for any other module."""
+    children = module._modules if hasattr(type(module), "adapter_layer_names") else {}  # noqa: SLF001
+    return next((name for name in ("token_adapter", "original_module", "base_layer") if name in children), None)
 
 
 def merged_state(model: Any, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -87,10 +159,12 @@ def merged_state(model: Any, state: Mapping[str, Any]) -> dict[str, Any]:
     return {plain: tensors[live] for live, plain in names.items() if live in tensors}
 
 
-def plain_modules(module: Any, plain: str = "", live: str = "") -> Iterator[tuple[str, str, Any]]:
+def plain_modules(
+    module: Any, plain: str = "", live: str = "", child_of: Callable[[Any, str], str | None] | None = None
+) -> Iterator[tuple[str, str, Any]]:
     """Yield each module that is not a wrapper, with its tensors' prefixes without and with PEFT's wrappers."""
-    if (path := _adapted_child(module, plain)) is not None:
-        yield from plain_modules(module.get_submodule(path), plain, f"{live}{path}.")
+    if (path := (child_of or _adapted_child)(module, plain)) is not None:
+        yield from plain_modules(module.get_submodule(path), plain, f"{live}{path}.", child_of)
         return
     children = module._modules  # noqa: SLF001
     if not any(_WRAPPERS.fullmatch(f"{name}.") for name in children):
@@ -98,7 +172,7 @@ def plain_modules(module: Any, plain: str = "", live: str = "") -> Iterator[tupl
     for name, child in children.items():
         if child is not None:
             part = _WRAPPERS.sub("", f"{name}.")
-            yield from plain_modules(child, plain + part, live + part)
+            yield from plain_modules(child, plain + part, live + part, child_of)
 
 
 def _adapted_child(module: Any, prefix: str) -> str | None:

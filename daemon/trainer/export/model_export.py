@@ -10,6 +10,7 @@ import json
 import os
 import re
 import sys
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ from .megatron import MegatronModel, base_directory, check_against_base, chunks_
 from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout
 
 if TYPE_CHECKING:
+    from .base_changes import BaseChanges
     from .carried import Carried
     from .fp8 import Choice
     from .fp8_base import Fp8Base
@@ -54,6 +56,11 @@ class ModelExporter:
         self._fp8_base: tuple[int, Fp8Base | None] | None = None
         self._megatron: tuple[object, MegatronModel] | None = None
         self._reference: tuple[object, Reference] | None = None
+        self._base_changes: BaseChanges | None = None
+        self._adapted: weakref.ref[Any] | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_adapted": None, "_base_changes": None}
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
@@ -61,8 +68,31 @@ class ModelExporter:
         if self._base is None or (name and self._base[0] != name):
             directory = self._given or side_files.base_directory(model)
             self._base = name, read_base(directory, everything=self._given is not None)
-            self._tokenizer = self._carried = self._choice = self._fp8_base = None
+            self._tokenizer = self._carried = self._choice = self._fp8_base = self._base_changes = None
+        if getattr(model, "peft_config", None):
+            self._adapted = weakref.ref(model)
         return self._base[1]
+
+    def saved_adapter_warnings(self, directory: Path) -> list[str] | None:
+        """Judge a saved adapter by the base weights of its live model. Return None if those are not at hand."""
+        if (model := self._adapted and self._adapted()) is None or not (saved := adapters.saved_settings(directory)):
+            return None
+        state = dict(model.named_parameters())  # a state dict may need the other ranks
+        if any(hasattr(each, "ds_id") for each in state.values()) or any(
+            hasattr(each, "_flat_param") for each in model.modules()
+        ):
+            return None
+        for adapter, config in getattr(model, "peft_config", {}).items():
+            # PEFT changes both when it converts an adapter to fit the original base.
+            if all(saved.get(key) == getattr(config, key, None) for key in ("r", "init_lora_weights")):
+                return self._base_warnings(model, adapter, state)
+        return None
+
+    def _base_warnings(self, model: Any, adapter: str, state: Mapping[str, Any]) -> list[str]:
+        from .base_changes import BaseChanges
+
+        self._base_changes = self._base_changes or BaseChanges(self.base())
+        return self._base_changes.warnings(model, adapter, state)
 
     def reference(self, name: str | os.PathLike[str]) -> Reference:
         """Return the checkpoint that `quantize_like` names, which is read once. Raises BadInputError."""
@@ -110,6 +140,7 @@ class ModelExporter:
         if adapter is not None:
             size = getattr(getattr(model, "config", None), "vocab_size", None)
             resized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("vocab_size", size) != size
+            warnings = self._base_warnings(model, adapter, state)
             state = adapters.adapter_state(model, state, adapter, resized=resized)
         else:
             state = adapters.without_wrappers(state)
@@ -128,7 +159,7 @@ class ModelExporter:
         plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
         export = plan(model if pretrained else None, state)
         if adapter is not None:
-            warnings = adapters.adapter_warnings(model, adapter, state) + self._tokenizer_unused(base, tokenizer)
+            warnings += adapters.adapter_warnings(model, state) + self._tokenizer_unused(base, tokenizer)
             files = side_files.adapter_files(model.peft_config[adapter])
             return replace(export, stem="adapter_model", side_files=files, warnings=warnings)
 
