@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import os
 import runpy
+import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -18,16 +19,20 @@ from typing import Any, Final
 from ..client.errors import VersionNotReadyError
 from ..errors import BadInputError
 from ..trainer import collective
+from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher, patience_of
 from .completion import Completer
 from .endpoint import Endpoint
 from .engines import VllmResponse
-from .openrlhf_engine import FleetEngine
+from .host_settings import Choice, declare
+from .openrlhf_engine import SAMPLE_VERSION, FleetEngine
 from .patching import replaced
-from .settings import publisher_for, wait_s
+from .releases import warn_if_untested
+from .settings import global_rank, publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
 """The strategy's attribute that holds the latest version published."""
+_ACTOR: Final = "openrlhf.trainer.ray.ppo_actor"
 _CALLS: Final = 100_000
 """Calls that one actor runs at once. At Ray's default, rollouts that wait for an update could shut out its calls."""
 
@@ -44,6 +49,7 @@ def train_on_fleet(
     token: str | None = None,
     ca_file: _Name | None = None,
     timeout_s: float = 1800.0,
+    engine_settings: Choice = None,
 ) -> None:
     """Run `openrlhf.cli.train_ppo_ray` with this process's command line, and generate on vLLM hosts outside Ray.
 
@@ -56,10 +62,13 @@ def train_on_fleet(
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
         timeout_s: The limit for each request with its retries.
+        engine_settings: True binds the hosts to the settings of OpenRLHF's own vLLM, and a mapping adds to those.
+            By default, a host that differs only gets a warning.
 
     Raises:
         BadInputError: The command line asks for images or LoRA. Errors of rollouts and publishes arrive through Ray.
     """
+    warn_if_untested("openrlhf")
     publisher = publisher_for(stream)
     completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, model)
     utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
@@ -73,6 +82,8 @@ def train_on_fleet(
                 remedy="remove --data.max_images_per_prompt and --ds.lora.rank",
             )
         args.vllm.num_engines, max_length = args.vllm.num_engines or 1, args.data.max_len
+        mode = None if getattr(args.algo.advantage, "is_correction_level", "") == "off" else "processed_logprobs"
+        declare(publisher, engine_settings, {"logprobs_mode": mode, "dtype": "bfloat16", "max_model_len": max_length})
         strategy = get_strategy(args)
         strategy.setup_distributed = _FleetSetup(strategy, publisher, dtype, quantize_like)
         return strategy
@@ -94,6 +105,7 @@ def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dty
     `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. An update raises the errors of `Publisher.publish`,
     or VersionNotReadyError if an engine's host does not get the version within $PATCHSWARM_WAIT_S.
     """
+    warn_if_untested("openrlhf")
     if not isinstance(strategy.setup_distributed, PublishingSetup):
         strategy.setup_distributed = PublishingSetup(strategy, publisher_for(stream), dtype)
     return strategy
@@ -112,6 +124,7 @@ def publish_saves(
     `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. See `Publisher.publish` for the other arguments and
     for the errors that a save may raise.
     """
+    warn_if_untested("openrlhf")
     if not isinstance(strategy.save_model, PublishingSave):
         strategy.save_model = PublishingSave(strategy, publisher_for(stream), dtype, keep, quantize_like)
     return strategy
@@ -137,7 +150,10 @@ class PublishingSave:
         """Save on all ranks, then publish on rank 0."""
         self.save(model, tokenizer, output_dir, **kwargs)
         folder = Path(output_dir)
+        log = _StepLog.installed()
         if self.strategy.is_rank_0() and not _is_critic(model, folder):
+            if log.version is None:  # otherwise the log is about the updates
+                log.report(self.publisher)
             version = self.publisher.publish(folder, label=folder.name, **self._format)
             setattr(self.strategy, ATTRIBUTE, version)
 
@@ -166,6 +182,10 @@ class PublishingSetup:
         publisher, model, settings = self._publisher, trainer.actor.model.module, trainer.strategy.args.ds
         if hasattr(model, "peft_config"):
             raise BadInputError("OpenRLHF's engines cannot load an adapter: use publish_saves and a gateway")
+        log = _StepLog.installed()
+        if log.version is None:
+            log.metrics = None
+            collective.on_head(publisher, partial(log.report, publisher))
         self._updates += 1
         label = f"update {self._updates}"
         if settings.zero_stage == 3 or settings.tensor_parallel_size > 1:
@@ -175,13 +195,16 @@ class PublishingSetup:
         else:
             version = publisher.publish_model(model, label=label, **self._format)
         setattr(trainer.strategy, ATTRIBUTE, version)
-        collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
+        log.version = version
+        with publisher.metrics.waiting():
+            collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
 
     def _publish(self, pairs: Iterator[tuple[str, Any]], label: str) -> int:
         if self._format["quantize_like"] is None:
             return self._publisher.publish(pairs, label=label, **self._format)
-        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in pairs}  # a quantizer needs all at once
-        return self._publisher.publish(tensors, label=label, **self._format)
+        with self._publisher.metrics.publishing():
+            tensors = {name: tensor.to("cpu", copy=True) for name, tensor in pairs}  # a quantizer needs all at once
+            return self._publisher.publish(tensors, label=label, **self._format)
 
     def _announce(self, engines: Sequence[Any], version: int) -> None:
         ray, stream = importlib.import_module("ray"), self._publisher.stream
@@ -208,6 +231,42 @@ class _FleetSetup(PublishingSetup):
         importlib.import_module("ray").get([engine.require.remote(version) for engine in engines])
 
 
+class _StepLog:
+    """Adds our metrics to the status of the actor's training step, which OpenRLHF's loggers write."""
+
+    def __init__(self) -> None:
+        self.metrics: TrainerMetrics | None = None
+        self.version: int | None = None
+
+    @classmethod
+    def installed(cls) -> _StepLog:
+        """Return this process's log. Every rank must make this call, because they then exchange their values."""
+        kind: Any = getattr(sys.modules.get(_ACTOR), "ActorPPOTrainer", None)
+        log: _StepLog = getattr(kind, "patchswarm_log", None) or cls()
+        if hasattr(kind, "ppo_train") and not hasattr(kind, "patchswarm_log"):
+            train = kind.ppo_train
+
+            def ppo_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+                return log._collect(trainer) | train(trainer, *args, **kwargs)
+
+            kind.ppo_train, kind.patchswarm_log = ppo_train, log
+        return log
+
+    def report(self, publisher: Publisher) -> None:
+        """Log the values of this rank's publisher."""
+        self.metrics = publisher.metrics
+        self.metrics.watch()
+
+    def _collect(self, trainer: Any) -> dict[str, float]:
+        own, total, settings = self.metrics or TrainerMetrics(), TrainerMetrics(), trainer.strategy.args.ds
+        versions = [int(each.info.pop(SAMPLE_VERSION, -1)) for each in trainer.replay_buffer.items]
+        if global_rank() % (settings.ring_attn_size * settings.tensor_parallel_size) == 0:  # the others have copies
+            own.add_samples((each for each in versions if each >= 0), self.version)
+        for values in collective.from_all_ranks(own.collect()):
+            total.merge(values)
+        return total.collect()
+
+
 def _executor(agent_func_path: str | None, remote_rm_url: Any) -> Any:
     if agent_func_path:
         return importlib.import_module("openrlhf.trainer.ray.vllm_engine")._load_agent_executor(agent_func_path)  # noqa: SLF001
@@ -215,7 +274,7 @@ def _executor(agent_func_path: str | None, remote_rm_url: Any) -> Any:
 
 
 def _trainer_class() -> Any:
-    return importlib.import_module("openrlhf.trainer.ray.ppo_actor").ActorPPOTrainer
+    return importlib.import_module(_ACTOR).ActorPPOTrainer
 
 
 def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> None:

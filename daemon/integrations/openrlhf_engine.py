@@ -16,8 +16,10 @@ from ..errors import BadInputError
 from .completion import Completer
 from .endpoint import RolloutError
 from .engines import Request
-from .host_settings import Expected
 
+SAMPLE_VERSION: Final = "patchswarm_version"
+"""The entry of an episode's `extra_logs` that has its oldest version, or -1. All samples must have the same entries."""
+_STARTS: Final[ContextVar[list[int]]] = ContextVar("starts")
 _SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
 
 _ALWAYS_SENT: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
@@ -42,7 +44,6 @@ class FleetEngine:
         self._versions: list[int] = []
         self._update: Future[None] | None = None
         self._episodes = 0
-        self._has_checked = False
 
     async def require(self, version: int) -> None:
         """Start later turns on this version, which the job has published."""
@@ -74,11 +75,16 @@ class FleetEngine:
 
         async def run() -> Any:
             _SESSION.set(uuid.uuid4().hex)
+            _STARTS.set([])
             self._episodes += 1
             try:
-                return await self.executor.execute(llm_engine=self, **episode)
+                result = await self.executor.execute(llm_engine=self, **episode)
             finally:
                 self._episodes -= 1
+            if isinstance(result, dict):
+                oldest = {SAMPLE_VERSION: min(_STARTS.get(), default=-1)}
+                result["extra_logs"] = {**(result.get("extra_logs") or {}), **oldest}
+            return result
 
         return await asyncio.gather(*(run() for _ in range(num_samples)))
 
@@ -106,10 +112,7 @@ class FleetEngine:
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
             )
-        if not self._has_checked:
-            self._has_checked = True
-            mode = "processed_logprobs" if request.logprobs else None
-            await Expected(mode, context=self._max_length).check(self._completer.endpoint)
+        _STARTS.get([]).append(answer.start)
         tokens, logprobs = answer.body, None
         if tokens.text is None:  # as in vLLM, the text has no stop token
             ids = tokens.token_ids[:-1] if tokens.finish_reason == "stop" else tokens.token_ids

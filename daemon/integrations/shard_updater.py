@@ -19,17 +19,16 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
+from ..client.schemas import PublishResult
 from ..errors import BadInputError
-from ..trainer.publisher import Publisher
 from .framework_http import protect_engines
 from .patching import replaced
-from .settings import publisher_for, settings_of
 
 _CLASS: Final = "UpdateWeightFromDiskDelta"
 _PROTOCOL_MODULE: Final = "miles.backends.training_utils.weight_update.protocols.delta"
 _HEAD: Final = "lm_head.weight"
 
-Publish = Callable[[Publisher, Mapping[str, Any], int], object]
+Publish = Callable[[Mapping[str, Any], int], PublishResult]
 """Publishes a rank's shards under the trainer's version number."""
 
 
@@ -152,7 +151,7 @@ def _optional(name: str) -> Any:
 
 
 class _Shards:
-    """One rank's publisher, and its view of the checkpoint."""
+    """One rank's view of the checkpoint."""
 
     def __init__(
         self,
@@ -162,11 +161,9 @@ class _Shards:
     ) -> None:
         from ..trainer.export.local_conversion import LocalConversion
 
-        settings, base = settings_of(args), Path(args.hf_checkpoint)
-        publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=base)
-        self.publisher = publisher_for(publisher, awaits_copy=True)
-        is_tied = json.loads((base / "config.json").read_bytes()).get("tie_word_embeddings", False)
+        is_tied = json.loads(Path(args.hf_checkpoint, "config.json").read_bytes()).get("tie_word_embeddings", False)
         self._is_tied = is_tied and not getattr(args, "untie_embeddings_and_output_weights", False)
+        self.last: PublishResult | None = None
         self._args = args
         self._parameters = parameters
 
@@ -182,10 +179,9 @@ class _Shards:
         if self._is_tied:  # the last pipeline stage has a copy of the embeddings
             shards.pop(_HEAD, None)
         protect_engines(self._args, getattr(updater, "rollout_engines", None) or ())
-        publish(self.publisher, shards, number)
-        assert self.publisher.last is not None
+        result = self.last = publish(shards, number)
         updater.update_weight_metrics = {
-            "perf/update_weights_density": self.publisher.last.changed_fraction,
-            "perf/update_weights_wire_bytes": self.publisher.last.patch_bytes,
+            "perf/update_weights_density": result.changed_fraction,
+            "perf/update_weights_wire_bytes": result.patch_bytes,
         }
         updater._post_write_hook = None  # noqa: SLF001 - there is no folder for it

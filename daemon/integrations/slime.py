@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import shlex
+import os
 import time
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
+from ..client.engine_settings import SETTINGS
 from ..client.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
-from ..client.schemas import StreamState
+from ..client.schemas import PublishResult, StreamState
 from ..trainer.file_filter import files_below, is_delta
 from ..trainer.publisher import Publisher, patience_of
 from ..trainer.retry import Attempts
@@ -24,26 +25,30 @@ from ..trainer.slime.exporter import why_not_current
 from ..trainer.slime.format import folder_name, number_of
 from ..trainer.slime.reader import applied
 from .framework_http import protect_engines
+from .host_settings import VARIABLE, declare
+from .releases import warn_if_untested
 from .settings import Settings, global_rank, publisher_for, settings_of, wait_s
 from .shard_updater import Framework, install
+from .slime_log import StepLog
 
 _POLL_S: Final = 0.05
 _RECOVERING: Final = (StreamState.FETCHING, StreamState.REBUILDING, StreamState.VERIFYING, StreamState.BEHIND)
 _TRACKER: Final = "latest_checkpointed_iteration.txt"
 _LOG: Final = logging.getLogger("patchswarm")
-_DETERMINISTIC: Final = "enable_deterministic_inference"
-_RESULT_SETTINGS: Final = (
-    "context_length",
-    "dtype",
-    _DETERMINISTIC,
-    "enable_fp32_lm_head",
-    "json_model_override_args",
-    "kv_cache_dtype",
-    "mamba_ssm_dtype",
+_HOSTS_SETTINGS: Final = (
     "quantization",
     "rl_on_policy_target",
+    "true_on_policy_contract",
+    "enable_fp32_moe_router",
+    "enable_prefill_only_deterministic_inference",
+    "chat_template",
 )
-"""Settings of SGLang that change what it samples, and that slime does not compare with an external engine's."""
+"""Options of SGLang and its forks that change what it samples, but cannot be declared."""
+_IMPLIED: Final = {
+    "fp16": ("dtype", "float16"),
+    "use_rollout_routing_replay": ("enable_return_routed_experts", True),
+    "use_rollout_indexer_replay": ("enable_return_indexer_topk", True),
+}
 _SLIME: Final = Framework("slime", "update_weight_from_disk_delta", ("update_weight_mode", "delta"), False)
 _MILES: Final = Framework(
     "miles", "update_weight_from_distributed.delta", ("update_weight_transfer_mode", "disk-delta"), True
@@ -56,20 +61,23 @@ def publish_from_shards(args: Any) -> None:
     No weight folder is written. The first update is labelled weight_v000001. Raises BadInputError if no stream is
     named, or the run is not in delta mode.
     """
-    framework = _MILES if hasattr(args, _MILES.mode[0]) else _SLIME
-    settings = settings_of(args)
-    if global_rank() == 0:
-        _warn_of_host_settings(args)
+    framework, settings = _framework_of(args), settings_of(args)
+    step_log = cache(lambda: StepLog.of(framework.name, partial(_publisher, args, Path(args.hf_checkpoint))))
 
-    def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
+    def publish(shards: Mapping[str, Any], number: int) -> PublishResult:
+        log = step_log()
+        publisher = log.publisher
         is_first, previous = publisher.last is None and global_rank() == 0, None
         version = publisher.publish_model(shards, label=folder_name(number))
+        log.published(number)
         if is_first and version > 1:  # not before the publish, where the other ranks would time out in an outage
             with contextlib.suppress(LocalError):
                 known = patience_of(publisher).call(partial(publisher.client.versions, publisher.stream))
                 previous = next((number_of(each.label) for each in known if each.version < version), None)
             if previous is None or number <= previous:
                 _announce_restart(settings, version)
+        assert publisher.last is not None
+        return publisher.last
 
     install(framework, args, publish)
 
@@ -81,21 +89,22 @@ def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any])
     weight_v000000, the base of the first delta. Raises the errors of `Publisher.publish`, and BarrierTimeoutError if an
     online host does not get a restarted run's first version within $PATCHSWARM_WAIT_S.
     """
+    log = StepLog.of(_framework_of(args).name, partial(_publisher, args))
     if global_rank() != 0:
         return None
     settings = settings_of(args)
     protect_engines(args, rollout_engines)
-    publisher, folder = publisher_for(settings.publisher(), awaits_copy=True), Path(version_dir)
+    publisher, folder = log.publisher, Path(version_dir)
     previous = _latest_number(settings)
     if number_of(folder.name) is None and not files_below(folder):
         base = str(args.hf_checkpoint)
-        _warn_of_host_settings(args)
         _warn_of_stale_base(args)
         version = publisher.publish(base, label=folder_name(0), base=settings.register_base)
     elif is_delta(folder):
-        return _publish_delta(settings, publisher, folder)
+        version, previous = _publish_delta(settings, publisher, folder), None  # a delta never begins a run
     else:
         version = publisher.publish(folder, label=folder.name)
+    log.published(number_of(folder.name) or 0)
     if previous and (number_of(folder.name) or 0) <= previous:
         _announce_restart(settings, version)
     return version
@@ -118,24 +127,31 @@ def wait_for_weights(source_dir: str, target_version: int) -> None:
         time.sleep(_POLL_S)
 
 
-def _warn_of_host_settings(args: Any) -> None:
-    """Compare the trainer's --sglang-… flags with the settings that slime has read from a host."""
-    for engine in getattr(args, "rollout_external_engine_infos", None) or ():
-        warn_of_differences(vars(args), engine.get("server_info", {}))
+def _framework_of(args: Any) -> Framework:
+    """Return the framework that has these arguments, and say if its release is untested."""
+    framework = _MILES if hasattr(args, _MILES.mode[0]) else _SLIME
+    if not str(getattr(args, "data_source_path", "")).startswith("patchswarm."):  # that hook runs first, and says it
+        warn_if_untested(framework.name)
+    return framework
 
 
-def warn_of_differences(flags: Mapping[str, Any], host: Mapping[str, Any]) -> None:
-    """Log each of a trainer's --sglang-… flags that changes results and that a host's settings lack."""
-    for name in _RESULT_SETTINGS:
-        wanted, flag = flags.get(f"sglang_{name}"), name.replace("_", "-")
-        if wanted not in (None, False, "auto", "{}") and wanted != host.get(name, wanted):
-            option = f"--{flag}" if wanted is True else f"--{flag} {shlex.quote(str(wanted))}"
-            _LOG.warning("--sglang-%s does not reach the rollout hosts: start SGLang with %s", flag, option)
-    if host.get(_DETERMINISTIC) and not flags.get(f"sglang_{_DETERMINISTIC}", True):
-        _LOG.warning(
-            "a rollout host is deterministic and the trainer sends no seeds, so a prompt's samples will be equal: "
-            "add --sglang-enable-deterministic-inference"
-        )
+def _publisher(args: Any, side_files: Path | None = None) -> Publisher:
+    """Return a publisher that declares the settings with which the framework would start its own SGLang."""
+    settings, flags = settings_of(args), vars(args)
+    publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=side_files)
+    options = {name: flags.get(f"sglang_{name}") for name in _HOSTS_SETTINGS}
+    for each in filter(None, (row.sglang for row in SETTINGS.values())):
+        options[each.keyword] = os.environ.get(each.name) if each.is_variable else flags.get(f"sglang_{each.keyword}")
+    options.update(option for flag, option in _IMPLIED.items() if flags.get(flag))
+    declare(
+        publisher,
+        flags.get("patchswarm_engine_settings"),
+        {"logprobs_mode": "processed_logprobs", "matmul_fallback": options["enable_deterministic_inference"] or None},
+        engine="sglang",
+        engine_kwargs=options,
+        opt_in=f"{VARIABLE}=1",
+    )
+    return publisher_for(publisher, awaits_copy=True)
 
 
 def _warn_of_stale_base(args: Any) -> None:
@@ -164,9 +180,12 @@ def _publish_delta(settings: Settings, publisher: Publisher, folder: Path) -> in
                 raise UnavailableError(f"the version that {folder.name} builds on is not here yet ({state})")
         return stack.enter_context(applied(folder, client, stream, settings.root()))
 
-    with contextlib.ExitStack() as stack:
+    with publisher.metrics.publishing(), contextlib.ExitStack() as stack:
         send = partial(client.publish, patience.read(apply), stream=stream, label=folder.name)
-        return Attempts(patience, stream, None).publish(folder.name, lambda number: send(version=number)).version
+        send = partial(send, engine_settings=publisher.declaration)
+        result = Attempts(patience, stream, None).publish(folder.name, lambda number: send(version=number))
+        publisher.metrics.recorder()(result)
+        return result.version
 
 
 def _latest_number(settings: Settings) -> int | None:

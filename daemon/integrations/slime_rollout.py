@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from ..errors import DaemonError
 from .framework_http import protect_rollouts
+from .slime_log import send_sample_versions
 
 _EMPTY_ABORTS: Final = 60
 """As many attempts as slime makes after errors."""
@@ -42,6 +43,7 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     protect_rollouts(args)
     if hasattr(rollout, "post") and not isinstance(rollout.post, _AskingPost):
         rollout.post = _AskingPost(rollout.post)
+        send_sample_versions()
     # With images, slime sends only the prompt, so such a sample must begin again.
     initial = copy.deepcopy(vars(sample)) if (sample.multimodal_inputs or {}).get("images") else None
     headers = {"X-Patchswarm-Partial": "true"} if initial is None else {}

@@ -100,7 +100,7 @@ class FleetMonitor:
 
     def _read(self, status: FleetStatus, now_s: float) -> None:
         online = [host for host in status.hosts if host.online]
-        engines = [(host, each) for host in online for each in _rollout_engines(host)]
+        engines = [(host, each) for host in online for each in host.gateways if each.held_at is None]
         serving = {host.node for host, each in engines if _serves(each)}
         is_complete = all(host.source != "pending" for host in online)
         # A trainer node that hears of no other node has lost the head, and an older release reports no engines.
@@ -120,10 +120,6 @@ class FleetMonitor:
             while self._pending and self._pending[0][0] <= oldest:
                 (_, version), began_s = self._pending.popleft()
                 self._values |= {"served_version": version, "served_seconds": now_s - began_s}
-
-
-def _rollout_engines(host: FleetHost) -> list[FleetGateway]:
-    return host.gateways
 
 
 def _serves(engine: FleetGateway) -> bool:

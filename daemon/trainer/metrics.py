@@ -96,7 +96,7 @@ class TrainerMetrics:
 
         def record(result: PublishResult) -> None:
             values: dict[str, float] = {"version": result.version, "first_version": first_number(result)}
-            if result.seconds and not base:  # a result that was recovered after an outage has no statistics
+            if (result.seconds or result.patch_bytes) and not base:  # an outage can lose a result's statistics
                 values |= {name: getattr(result, name) for name in _PATCH}
             self._update(values)
             if self._monitor:

@@ -302,7 +302,7 @@ def update_as_protocol(job):
     with counting:
         job.updater.update_weights()
     restore()
-    return job.updater.protocol.patchswarm.publisher.last, counter.call_count
+    return job.updater.protocol.patchswarm.last, counter.call_count
 
 
 def restart_framework(job):
@@ -316,4 +316,4 @@ def update_weights(job):
     with counting:
         job.updater.update_weights()
     restore()
-    return job.updater.patchswarm.publisher.last, counter.call_count, job.engine.calls, job.updater.pop_metrics()
+    return job.updater.patchswarm.last, counter.call_count, job.engine.calls, job.updater.pop_metrics()

@@ -70,6 +70,7 @@ class TrainerHead:
             ratio=1.0,
             chunks=1,
             seconds={},
+            engine_settings=request.engine_settings or "",
         )
 
     def path(self, version=None):

@@ -1,6 +1,7 @@
 """What OpenRLHF's executors get from the fleet. test_openrlhf_fleet.py runs its real trainer."""
 
 import asyncio
+import sys
 from types import SimpleNamespace
 
 import cpu_openrlhf
@@ -10,6 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from daemon.single import until
 
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations import openrlhf
 from patchswarm.daemon.integrations.completion import Completer
 from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
 from patchswarm.daemon.integrations.engines import VllmResponse
@@ -34,9 +36,6 @@ async def job():
     state = SimpleNamespace(answers=[], start=7, end=7, bodies=[], sessions=[])
 
     async def handle(request):
-        if request.method == "GET":
-            model = {"logprobs_mode": "raw_logprobs", "dtype": "torch.bfloat16", "max_model_len": 100}
-            return web.json_response({"vllm_config": {"model_config": model}})
         state.bodies.append(await request.json())
         state.sessions.append(request.headers.get("X-Session-Id"))
         ids, reason = state.answers.pop(0) if state.answers else ([97], "length")
@@ -74,10 +73,28 @@ async def test_each_episode_is_a_session_with_its_sampling_and_the_latest_versio
     assert sent.items() <= job.bodies[0].items()
 
 
-@pytest.mark.parametrize("logprobs", [None, 1])
-async def test_raw_logprobs_are_warned_of_once_if_the_trainer_reads_them(job, caplog, logprobs):
-    await job.run(samples=2, logprobs=logprobs)
-    assert caplog.text.count("--logprobs-mode processed_logprobs") == bool(logprobs)
+async def test_the_status_of_a_step_has_the_lag_of_each_episodes_oldest_turn(job, monkeypatch):
+    async def execute(llm_engine, **_):
+        await llm_engine.generate([1], Sampling())
+        await llm_engine.require(8)
+        job.start = job.end = 8
+        await llm_engine.generate([1], Sampling())
+        return {"extra_logs": {"own": 1}}
+
+    job.engine.executor.execute = execute
+    items = [SimpleNamespace(info=each["extra_logs"]) for each in [*await job.run(), *await job.run()]]
+
+    class Trainer:
+        replay_buffer = SimpleNamespace(items=items)
+        strategy = SimpleNamespace(args=SimpleNamespace(ds=SimpleNamespace(ring_attn_size=1, tensor_parallel_size=1)))
+
+        def ppo_train(self):
+            return items[0].info
+
+    monkeypatch.setitem(sys.modules, openrlhf._ACTOR, SimpleNamespace(ActorPPOTrainer=Trainer))
+    openrlhf._StepLog.installed().version = 9
+    lag = {"patchswarm/samples": 2, "patchswarm/sample_lag_mean": 1.5, "patchswarm/sample_lag_max": 2}
+    assert Trainer().ppo_train() == {"own": 1} | lag
 
 
 async def test_a_turn_that_was_preempted_inside_a_character_has_its_whole_text(job):

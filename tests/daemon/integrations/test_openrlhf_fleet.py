@@ -20,6 +20,8 @@ from ray_isolation import ray_environment
 from real_engines.models import write_model
 from support.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
 
+from patchswarm.daemon.client.engine_settings import Declaration
+
 pytestmark = pytest.mark.timeout(1800)
 
 ROOT = Path(__file__).parents[3]
@@ -109,11 +111,13 @@ async def train(fleet, folder, flags):
                 os.killpg(job.pid, signal.SIGKILL)
     versions = await asyncio.to_thread(fleet.publisher.client.versions, "qwen")
     assert {each.label for each in versions} == {f"update {step}" for step in range(STEPS + 1)}
+    declared = {"logprobs_mode": "processed_logprobs", "dtype": "bfloat16", "max_model_len": 64}
+    assert Declaration.decode(versions[-1].engine_settings).settings.given() == declared
     files = (safetensors.load_file(folder / name / "model.safetensors") for name in ("model", "final"))
     return [fingerprint(tensors["model.embed_tokens.weight"]) for tensors in files]
 
 
-async def test_an_agent_trains_on_policy_and_keeps_its_tokens_when_a_host_stops(fleet, tmp_path):
+async def test_an_agent_trains_on_policy_and_keeps_its_tokens_when_a_host_stops(fleet, tmp_path, capfd):
     hosts = [fleet.east, fleet.west]
 
     async def preempt():
@@ -131,6 +135,9 @@ async def test_an_agent_trains_on_policy_and_keeps_its_tokens_when_a_host_stops(
     async with asyncio.TaskGroup() as group:
         group.create_task(preempt())
         first, final = await train(fleet, tmp_path, "--train.agent_func_path agent.py --ds.zero_stage 3")
+    log = "".join(capfd.readouterr())
+    assert re.findall(r"'patchswarm/sample_lag_max': ([\d.]+)", log) == ["0.0"] * STEPS
+    assert all(f"'patchswarm/{name}'" in log for name in ("blocked_seconds", "served_seconds", "serving_hosts"))
     (survivor,) = hosts
     await survivor.gateway.at(STEPS + 1)
     assert survivor.engine.weights == final

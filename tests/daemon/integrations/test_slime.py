@@ -3,6 +3,7 @@
 And the engine's pre-read hook: hook(source_dir, target_version), before /pull_weights reads.
 """
 
+import sys
 import threading
 from argparse import Namespace
 
@@ -10,8 +11,11 @@ import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.slime_fleet import Host, Trainer
 
+from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations import slime_log
+from patchswarm.daemon.trainer import metrics
 from patchswarm.daemon.trainer.errors import StagingError
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 
@@ -62,26 +66,70 @@ def test_a_run_that_begins_anew_publishes_its_base_again(hook, head, run, tmp_pa
     assert files_of(head.path()) == files_of(run.base)
 
 
-@pytest.mark.parametrize(
-    ("trainer", "host", "advice"),
-    [
-        ({"enable_fp32_lm_head": True}, {"enable_fp32_lm_head": False}, "start SGLang with --enable-fp32-lm-head"),
-        ({"kv_cache_dtype": "fp8_e4m3"}, {"kv_cache_dtype": "auto"}, "start SGLang with --kv-cache-dtype fp8_e4m3"),
-        (
-            {"enable_deterministic_inference": False},
-            {"enable_deterministic_inference": True},
-            "add --sglang-enable-deterministic-inference",
-        ),
-        ({"enable_deterministic_inference": True}, {"enable_deterministic_inference": True}, None),
-        ({"dtype": "auto", "context_length": None}, {"dtype": "bfloat16", "context_length": 1024}, None),
-    ],
-)
-def test_engine_flags_that_the_hosts_lack_get_one_warning(hook, head, run, caplog, trainer, host, advice):
-    vars(run.args).update({f"sglang_{name}": value for name, value in trainer.items()})
-    run.args.rollout_external_engine_infos = [{"server_info": host}]
+@pytest.fixture
+def actor(monkeypatch):
+    """The framework's actor module, with the timer and the two functions that log a step."""
+    timer = Namespace(start=lambda _: None, end=lambda _: None, start_time={"update_weights": 0})
+    module = Namespace(Timer=lambda: timer, log_rollout_data=lambda *_: None, process_rollout_data=lambda *_: {})
+    module.log_perf_data = lambda *_, extra_metrics: extra_metrics
+    monkeypatch.setitem(sys.modules, "slime.backends.megatron_utils.actor", module)
+    return module
+
+
+@pytest.mark.parametrize("choice", ["", "1"])
+def test_each_version_declares_the_trainers_engine_flags(hook, head, run, actor, caplog, monkeypatch, choice):
+    monkeypatch.setenv("PATCHSWARM_ENGINE_SETTINGS", choice)
+    flags = {"dtype": "auto", "context_length": None, "enable_deterministic_inference": False, "quantization": "fp8"}
+    vars(run.args).update({f"sglang_{name}": value for name, value in flags.items()}, fp16=True)
     hook(run.args, run.args.update_weight_disk_dir, [])
     hook(run.args, run.step(), [])
-    assert [each.rpartition(": ")[2] for each in caplog.messages] == ([advice] if advice else [])
+    (declared,) = {Declaration.decode(each.engine_settings) for each in head.requests}
+    assert declared.settings.given() == {
+        "logprobs_mode": "processed_logprobs",
+        "dtype": "float16",
+        "deterministic": False,
+    }
+    assert declared.binding == bool(choice)
+    assert declared.settings.contradicted_by({"deterministic": True}), (
+        "without seeds, a prompt's samples would be equal"
+    )
+    assert [each.rpartition(": ")[2] for each in caplog.messages] == ["quantization"]
+
+
+@pytest.mark.parametrize("form", ["slime", "miles", "older miles"])
+def test_the_rank_that_logs_gets_the_metrics_of_rank_zero(head, run, actor, load, monkeypatch, form):
+    hook, clock, store = load("patchswarm.integrations.slime.publish_weights"), Namespace(now=0), {}
+    monkeypatch.setattr(metrics, "time", Namespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(slime_log, "world_size", lambda: 2)
+    monkeypatch.setattr(
+        slime_log, "_store", lambda: Namespace(set=store.__setitem__, get=store.get, check=lambda _: store)
+    )
+    last_stage, timer = Namespace(**vars(actor)), actor.Timer()
+    hook(run.args, run.args.update_weight_disk_dir, [])
+    timer.end("update_weights")
+    clock.now += 100
+    timer.start("update_weights")
+    clock.now += 2  # the gather
+    hook(run.args, run.step(), [])
+    clock.now += 3  # the calls to the engines
+    timer.end("update_weights")
+    versions = [["0", "1"], ["1"], []]
+    if form == "slime":
+        manager = Namespace(_convert_samples_to_train_data=list, _split_train_data_by_dp=lambda _: [Namespace()])
+        slime_log._label_batches(manager)
+        batch = manager._convert_samples_to_train_data([Namespace(weight_versions=each) for each in versions])
+        data = actor.process_rollout_data(run.args, manager._split_train_data_by_dp(batch), 0, 1)
+    else:
+        spans = [[[{"version": each}] for each in sample] for sample in versions]
+        data = {"weight_versions": spans if form == "miles" else versions}
+    actor.log_rollout_data(5, run.args, data)
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setitem(sys.modules, "slime.backends.megatron_utils.actor", last_stage)
+    hook(run.args, "", [])
+    logged = last_stage.log_perf_data(5, run.args, extra_metrics={"perf/own": 1})
+    expected = {"version": 2, "publish_seconds": 2, "wait_seconds": 3, "samples": 2, "sample_lag_mean": 0.5}
+    assert logged.items() >= {("perf/own", 1), *((f"patchswarm/{name}", each) for name, each in expected.items())}
+    assert last_stage.log_perf_data(6, run.args, extra_metrics={}) == {}
 
 
 @pytest.mark.parametrize(

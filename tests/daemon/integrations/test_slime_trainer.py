@@ -46,7 +46,7 @@ def assert_labelled(fleet, rollout, number, trained):
 
 
 def warnings_of(job):
-    marks = ("does not reach the rollout hosts", "the trainer resumes after")
+    marks = ("whose engine settings differ", "the trainer resumes after")
     return [line for line in job.log.read_text().splitlines() if any(mark in line for mark in marks)]
 
 
@@ -59,6 +59,7 @@ def fleet():
             job.kill_while_generating(victim, rollout=1)
             job.wait()
         assert not warnings_of(job)
+        assert job.log.read_text().count("'patchswarm/sample_lag_max': 0.0") == 2
         victim.start()
         running.wait_ready()
         yield running
@@ -88,7 +89,7 @@ def test_two_ranks_resume_on_policy_from_their_shards(fleet):
     with job_of(fleet, last + 3, "--sglang-enable-fp32-lm-head", hook=SHARDS, ranks=2) as job:
         job.wait()
     (warning,) = warnings_of(job)
-    assert warning.endswith("start SGLang with --enable-fp32-lm-head")
+    assert "--enable-fp32-lm-head" in warning
     assert labels(fleet, 3) == ["weight_v000001", "weight_v000002", "weight_v000003"]
     for number in (1, 2):
         assert_labelled(fleet, last + number, number, trained=last + number - 1)

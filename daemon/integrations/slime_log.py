@@ -1,0 +1,150 @@
+"""Add our metrics to the step log of slime or miles, which have no hook for that.
+
+Rank 0 publishes, but a rank of the last pipeline stage logs. So rank 0 leaves the metrics in the job's key-value store
+before a training step, and that rank finds them there afterwards. Ray has bound the actors' methods by the time that a
+hook runs, so this wraps the functions that they call. A release that lacks those functions logs nothing of ours.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Callable, Iterable
+from functools import cached_property, partial
+from typing import Any, Final
+
+from ..trainer.collective import distributed, world_size
+from ..trainer.metrics import PREFIX
+from ..trainer.publisher import Publisher
+from .settings import global_rank
+
+_VERSIONS: Final = "patchswarm_versions"
+_KEY: Final = "patchswarm/metrics"
+_UPDATE: Final = "update_weights"
+
+
+class StepLog:
+    """One rank's publisher, and its part in the log. Make it during the first update."""
+
+    def __init__(self, make_publisher: Callable[[], Publisher]) -> None:
+        self._make_publisher = make_publisher
+        self._number: int | None = None
+        self._values: dict[str, float] = {}
+        self._publishing, self._waiting = contextlib.ExitStack(), contextlib.ExitStack()
+
+    @classmethod
+    def of(cls, framework: str, make_publisher: Callable[[], Publisher]) -> StepLog:
+        """Return this process's log, which the framework's actor module keeps."""
+        actor: Any = sys.modules.get(f"{framework}.backends.megatron_utils.actor")
+        log: StepLog | None = getattr(actor, "patchswarm_log", None)
+        if log is None:
+            log = cls(make_publisher)
+            if actor is not None:
+                actor.patchswarm_log = log
+                log._attach(actor)
+        return log
+
+    @cached_property
+    def publisher(self) -> Publisher:
+        """The run's publisher. A rank that only logs never makes one."""
+        return self._make_publisher()
+
+    def published(self, number: int | None) -> None:
+        """Note the trainer's number for the new weights, which samples name. The rest of the update is waiting."""
+        self._number = number
+        self._publishing.close()
+
+    def _attach(self, actor: Any) -> None:
+        if global_rank() == 0:
+            self.publisher.metrics.watch()  # which also warns of the hosts' settings
+        logs = actor if hasattr(actor, "log_perf_data") else getattr(actor, "train_metric_utils", actor)
+        if not (hasattr(logs, "log_perf_data") and hasattr(logs, "log_rollout_data") and hasattr(actor, "Timer")):
+            return
+        logs.log_rollout_data = partial(self._before_step, logs.log_rollout_data)
+        logs.log_perf_data = partial(self._after_step, logs.log_perf_data)
+        if run := getattr(sys.modules.get("wandb"), "run", None):
+            run.define_metric(f"{PREFIX}*", step_metric="rollout/step")
+        if global_rank() == 0:
+            if hasattr(actor, "process_rollout_data"):
+                actor.process_rollout_data = partial(self._on_batch, actor.process_rollout_data)
+            timer = actor.Timer()
+            timer.start = partial(_around_update, self._begin_update, timer.start)
+            timer.end = partial(_around_update, self._waiting.close, timer.end)
+            if _UPDATE in getattr(timer, "start_time", ()):
+                self._begin_update()
+
+    def _begin_update(self) -> None:
+        self._waiting.enter_context(self.publisher.metrics.waiting())
+        self._waiting.enter_context(self._publishing).enter_context(self.publisher.metrics.publishing())
+
+    def _on_batch(self, process: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        for boxes in given:
+            if isinstance(boxes, list) and boxes:
+                self.publisher.metrics.add_samples(getattr(boxes[0], _VERSIONS, ()), self._number)
+        return process(*given, **named)
+
+    def _before_step(
+        self, log: Callable[..., Any], rollout_id: int, args: Any, data: Any, *more: Any, **named: Any
+    ) -> Any:
+        if global_rank() == 0:
+            self.publisher.metrics.add_samples(map(_oldest, data.get("weight_versions", ())), self._number)
+            self._values = self.publisher.metrics.collect()
+            if world_size() > 1:
+                with contextlib.suppress(RuntimeError):
+                    _store().set(_KEY, json.dumps([rollout_id, self._values]))
+        return log(rollout_id, args, data, *more, **named)
+
+    def _after_step(self, log: Callable[..., Any], rollout_id: int, *more: Any, **named: Any) -> Any:
+        values, self._values = self._values, {}
+        if global_rank() and world_size() > 1:
+            with contextlib.suppress(RuntimeError):
+                if _store().check([_KEY]) and (left := json.loads(_store().get(_KEY)))[0] == rollout_id:
+                    values = left[1]
+        if "extra_metrics" in named:
+            named["extra_metrics"] = (named["extra_metrics"] or {}) | values
+        return log(rollout_id, *more, **named)
+
+
+def send_sample_versions() -> None:
+    """Have slime's rollout actor send its later batches with their samples' versions, as miles does by itself."""
+    if (ray := sys.modules.get("ray")) and ray.is_initialized():
+        with contextlib.suppress(RuntimeError):  # this process is no actor
+            ray.get_runtime_context().current_actor.__ray_call__.remote(_label_batches)
+
+
+def _label_batches(manager: Any) -> None:
+    names = "_convert_samples_to_train_data", "_split_train_data_by_dp"
+    if not all(hasattr(manager, name) for name in names):
+        return
+    convert, split = (getattr(manager, name) for name in names)
+    versions: list[int | None] = []
+
+    def note(samples: Any, *more: Any, **named: Any) -> Any:
+        versions[:] = (_oldest(getattr(each, "weight_versions", ())) for each in samples)
+        return convert(samples, *more, **named)
+
+    def label(*more: Any, **named: Any) -> Any:
+        boxes = split(*more, **named)  # every rank gets all boxes, and opens its own
+        with contextlib.suppress(AttributeError, LookupError, TypeError):
+            setattr(boxes[0], _VERSIONS, versions.copy())
+        return boxes
+
+    vars(manager).update(zip(names, (note, label), strict=True))
+
+
+def _around_update(ours: Callable[[], None], theirs: Callable[..., Any], name: str, *more: Any, **named: Any) -> Any:
+    if name == _UPDATE:
+        ours()
+    return theirs(name, *more, **named)
+
+
+def _oldest(versions: Iterable[Any]) -> int | None:
+    """Return the lowest number in a sample's `weight_versions`: a text for each call, or a list of spans."""
+    spans = (span for call in versions for span in (call if isinstance(call, list) else [call]))
+    texts = (str(span.get("version") if isinstance(span, dict) else span) for span in spans)
+    return min((int(text) for text in texts if text.isdecimal()), default=None)
+
+
+def _store() -> Any:
+    return distributed().distributed_c10d._get_default_store()  # noqa: SLF001

@@ -1,0 +1,97 @@
+"""The line about an untested release, and the agreement of the table with the pins and the manual."""
+
+import json
+import re
+import socket
+import subprocess
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+
+from patchswarm.daemon.integrations import releases
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    def install(version, package="framework"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").write_text("raise ImportError('moved')")
+        (info := tmp_path / f"{package}-1.dist-info").mkdir()
+        (info / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+        monkeypatch.syspath_prepend(tmp_path)
+        return info
+
+    monkeypatch.setenv(releases.CHECKED, "")
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setitem(releases.TESTED, "framework", releases.Tested("F", ("1.20", "1.21"), ("abcdef0",)))
+    return install
+
+
+@pytest.fixture
+def lines(monkeypatch, caplog):
+    def lines():
+        monkeypatch.setenv(releases.CHECKED, "")
+        caplog.clear()
+        for _ in range(2):
+            releases.warn_if_untested("framework")
+        return [
+            each.removeprefix("patchswarm is tested with F 1.20 to 1.21, but this run uses ")
+            for each in caplog.messages
+        ]
+
+    return lines
+
+
+@pytest.mark.parametrize("version", ["1.20.0", "1.21.3", "1.21.0.post1"])
+def test_a_tested_or_absent_release_passes(install, lines, version):
+    assert not lines()
+    install(version)
+    assert not lines()
+
+
+@pytest.mark.parametrize("version", ["1.3.0", "1.22.0", "1.21.0.dev0", "1.21.0rc1", "1.21.0+ours"])
+def test_another_release_gets_one_line_on_one_rank(install, lines, monkeypatch, version):
+    install(version)
+    assert lines() == [version]
+    monkeypatch.setenv("RANK", "1")
+    assert not lines()
+
+
+def test_code_from_git_is_judged_by_its_commit_and_tags(install, lines, tmp_path):
+    def git(words):
+        options = f"-C {tmp_path} -c user.name=a -c user.email=a@example.com {words}"
+        return subprocess.check_output(["git", *options.split()], text=True)
+
+    origin = install("1.21.0") / "direct_url.json"
+    for commit, expected in (("12345678", ["commit 1234567"]), ("abcdef01", [])):
+        origin.write_text(json.dumps({"vcs_info": {"commit_id": commit}}))
+        assert lines() == expected
+    git("init -q")
+    git("commit --allow-empty -m first")
+    assert lines() == [f"commit {git('rev-parse HEAD')[:7]}"]
+    git("tag v1.21.0")
+    assert not lines()
+
+
+@pytest.mark.parametrize("hook", ["slime.publish_from_shards", "miles.data_source", "openrlhf.train_on_fleet"])
+def test_the_line_comes_before_a_failing_import(install, head, load, caplog, hook):
+    install("9.0", hook.partition(".")[0])
+    args = Namespace(update_weight_mode="delta", sglang_router_ip=None)
+    with socket.socket() as unused, pytest.raises(ImportError, match="moved"):  # noqa: PT012
+        unused.bind(("127.0.0.1", 0))
+        load(f"patchswarm.integrations.{hook}")(f"127.0.0.1:{unused.getsockname()[1]}" if "openrlhf" in hook else args)
+    assert caplog.text.count("but this run uses 9.0") == 1
+
+
+@pytest.mark.parametrize("package", releases.TESTED)
+def test_the_table_agrees_with_the_pins_and_the_manual(package):
+    tested = releases.TESTED[package]
+    cell = re.search(rf"\| \[{tested.name}\]\(\S+\) \| ([^|,]+)", (ROOT / "docs/integrations.md").read_text())[1]
+    assert cell.strip() == str(tested)
+    files = [ROOT / "scripts/constraints.txt", *ROOT.glob("scripts/environments/*.txt")]
+    pins = re.findall(rf"^{package}==(\S+)", "\n".join(each.read_text() for each in files), re.MULTILINE)
+    assert bool(pins) == bool(tested.releases)
+    assert all(releases.Tested("", tested.releases[-1:]).includes(each) for each in pins)
