@@ -94,6 +94,8 @@ class Host:
             failure = status.last_error if now_s - fine_s > _FAILURE_S else ""
             if failure := next((each.refusal for each in status.streams), "") or failure:
                 raise CheckFailedError(failure)
+            if refusal := next((each.note for each in status.settings.values() if each.refused_through), ""):
+                raise CheckFailedError(refusal)
             doing = next(iter(status.reasons), "the engine is being updated" if self._version else "starting")
             if now_s - began_s > limit_s:
                 late = f"version {version} was not served within {format_duration(limit_s)}: {doing}"

@@ -12,12 +12,12 @@ SETUPS = ("dense-check",)
 pytestmark = pytest.mark.real_start
 
 
-def check(setup, root, **variables):
+def check(setup, root, *options, **variables):
     arguments, environment = serve_with(setup.split("-")[0], root)
     environment |= {"XDG_CACHE_HOME": str(root / "cache"), **variables}
-    line = [COMMAND, "check", models.write_model(root / "model"), "--json", "--work-dir", root / "work", *arguments]
+    line = [COMMAND, "check", models.write_model(root / "model"), "--json", "--work-dir", root / "work", *options]
     done = subprocess.run(
-        [*line, "--api-key", "hunter2"], env=environment, stdout=subprocess.PIPE, text=True, check=False
+        [*line, *arguments, "--api-key", "hunter2"], env=environment, stdout=subprocess.PIPE, text=True, check=False
     )
     print(done.stdout, *(log.read_text()[-8000:] for log in root.glob("work/*.log")))
     assert "hunter2" not in done.stdout
@@ -25,7 +25,9 @@ def check(setup, root, **variables):
 
 
 def test_the_check_passes_and_leaves_nothing(setup, root):
-    code, report = check(setup, root)
+    code, report = check(
+        setup, root, "--engine-settings", "logprobs_mode=processed_logprobs,sampling_defaults=engine,fp32_head=true"
+    )
     assert (code, report["verdict"], report["notes"]) == (0, "passed", [])
     assert report["layout"]["patched_bytes"] == report["layout"]["total_bytes"] > 0.99 * report["model_bytes"] - 20_000
     assert [(step["method"], step["checked"]) for step in report["steps"][-3:]] == [("delta", False)] * 3

@@ -115,8 +115,9 @@ def test_other_placements_and_whole_tensors_of_pipeline_and_expert_ranks(cluster
 
 
 def test_fp8_equals_that_of_one_process(cluster, two):
-    two.run(jobs.start, "fp8", "moe")
+    two.run(jobs.start, "fp8", "moe", engine_settings={"deep_gemm": False})
     result = two.run(jobs.publish, fp8_block=4)[0]
+    assert result.engine_settings == '{"binding":true,"settings":{"deep_gemm":false}}'
     Publisher("fp8-alone", client=cluster.head.client).publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=4)
     with cluster.head.client.lease("fp8-alone") as lease:
         cluster.check(result, reference=lease.path)

@@ -170,7 +170,8 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
     for version, publish in enumerate(ways, 1):
         state["w"].view(np.uint16)[rng.integers(0, 2_500_001, 3000)] += 1
         save_file(state, tmp_path / "model.safetensors")
-        assert publish() == version
+        publisher.declare({"max_logprobs": version})
+        assert (publish(), publisher.last.engine_settings) == (version, publisher.declaration.encode())
         assert version == 1 or publisher.last.patch_bytes < publisher.last.full_bytes / 100
         assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 1
         with host.client.lease("plain", version) as lease:
