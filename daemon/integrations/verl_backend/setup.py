@@ -51,7 +51,8 @@ class Setup:
             settings["max_model_len"] = self._context
         else:
             context = min(self._context + _SGLANG_MARGIN, get_max_position_embeddings(self._model.hf_config))
-            settings |= {"logprobs_mode": "processed_logprobs", "max_model_len": context}
+            # verl sends SGLang no seeds, so a deterministic host would return equal samples for a prompt.
+            settings |= {"logprobs_mode": "processed_logprobs", "max_model_len": context, "deterministic": False}
         given: Mapping[str, Any] = rollout.engine_kwargs.get(options.engine) or {}
         given = {"trust_remote_code": self._model.trust_remote_code, **given}
         publisher = Publisher(options.stream, client=Client(options.socket))

@@ -14,7 +14,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.single import until
-from support.local_service import STREAM
 
 from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.errors import BadInputError
@@ -272,7 +271,7 @@ def test_the_recipe_binds_the_engines_dtype_and_rounds_to_it_and_a_released_scri
     trainer, _ = built(base, {f"{ENGINE}.model_dtype": "float16"}, engine_settings=choice)
     asyncio.run(trainer.dispatch.save_weights_for_sampler())
     assert {str(each.dtype) for each in models.read_tensors(head.path()).values()} == {dtype}
-    signed = Declaration.decode(head.client.versions(STREAM)[0].engine_settings)
+    signed = Declaration.decode(head.requests[-1].engine_settings)
     assert (signed.binding, signed.settings.dtype) == (bool(choice), "float16")
     assert ("although the engines use float16" in caplog.text) == (not choice)
 

@@ -31,6 +31,7 @@ from real_engines.models import VOCABULARY, read_tensors, write_model
 from transformers import AutoModelForCausalLM
 
 from patchswarm import Publisher
+from patchswarm.daemon.client.engine_settings import Declaration
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -38,6 +39,7 @@ ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "frameworks" / "skyrl.md").read_text().replace("\\\n", "")
 RECIPE, ASYNC_CLASS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 SAMPLES = 8
+SETTINGS = {"logprobs_mode": "processed_logprobs", "sampling_defaults": "engine", "dtype": "bfloat16"}
 TINY = """
     environment.env_class=letters generator.max_turns=2 generator.n_samples_per_prompt=4
     generator.sampling_params.max_generate_length=24 generator.sampling_params.temperature=0.7
@@ -57,7 +59,7 @@ ASYNC = """
 
 @pytest.fixture(scope="module")
 def cluster():
-    """Two hosts that serve an earlier run's weights with vLLM's default settings, and the model's own for sampling."""
+    """Two hosts that serve an earlier run's weights. The model's own sampling defaults must not take effect."""
     with short_path() as root, run_cluster(root) as cluster:
         for name, seed in (("earlier", 1), ("model", 0)):
             defaults = {"do_sample": True, "top_k": 3, "repetition_penalty": 1.5, "max_new_tokens": 5}
@@ -66,6 +68,7 @@ def cluster():
         earlier.lm_head.weight = torch.nn.Parameter(earlier.lm_head.weight.clone())  # as SkyRL's FSDP unties it
         earlier.config.tie_word_embeddings = False
         publisher = Publisher(STREAM, client=cluster.head.client, side_files=root / "earlier")
+        publisher.declare(SETTINGS)
         publisher.publish_model(earlier, label="an earlier run")
         Checks(cluster).wait_for_hosts()
         yield cluster
@@ -120,6 +123,8 @@ class Job:
         self.turns, self.batches = self.journal("turns"), self.journal("batches")
         self.labels = {version: label for version, label in self._labels().items() if version not in self._earlier}
         assert "patchswarm/patch_bytes" in log.read_text(errors="replace")
+        signed = Declaration.decode(self.cluster.head.client.versions(STREAM)[0].engine_settings)
+        assert (signed.binding, signed.settings.given()) == (True, SETTINGS)
         self._check_metrics()
 
     def _check_metrics(self):

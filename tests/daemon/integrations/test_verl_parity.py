@@ -101,12 +101,8 @@ class Pair:
     """One configuration, on verl's own servers and on the fleet."""
 
     def __init__(self, servers, defaults, recorder, port, ledger, engine, options=None, replicas=1, **rollout):
-        self.config, self.model, self.recorder, self.engine = (
-            OmegaConf.create(defaults[0]),
-            defaults[1],
-            recorder,
-            engine,
-        )
+        self.config, self.model = OmegaConf.create(defaults[0]), defaults[1]
+        self.recorder, self.engine = recorder, engine
         options = {"endpoint": f"127.0.0.1:{port}", "stream": "s", "engine_settings": True} | (options or {})
         section = self.config.actor_rollout_ref.rollout
         section.merge_with(rollout, {"name": engine, "engine_kwargs": {"patchswarm": options | {"engine": engine}}})
@@ -288,6 +284,7 @@ async def test_what_the_fleet_cannot_match_is_refused_or_said(pair, caplog, monk
 
 async def test_validation_with_a_colocated_reward_model_wakes_the_engines_without_a_step(pair):
     both = pair("vllm")
+    both.actor_wg = SimpleNamespace(workers=[])
     with pytest.raises(BadInputError, match="pass global_steps"):
         await CheckpointEngineManager.update_weights(both)
     both.config.reward.reward_model.enable = True
