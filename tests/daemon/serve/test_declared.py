@@ -102,7 +102,7 @@ async def test_a_host_follows_the_declarations_and_outlives_one_that_cannot_star
         await cluster.fleet_says(stand_in_engine.TOO_LONG)
         await serve.until(lambda: serve.log.count('"method":"start"') == 2)
         status, answer = await serve.ask("/v1/completions", REQUEST)
-        assert (status, stand_in_engine.TOO_LONG in answer["message"]) == (503, True)
+        assert (status, stand_in_engine.TOO_LONG in answer["error"]["message"]) == (503, True)
 
         await cluster.publish(engine_settings=bound(logprobs_mode="raw_logits").encode())
         await serve.serving(4, starts=3)
