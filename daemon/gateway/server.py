@@ -326,8 +326,7 @@ async def _leader(
     for follower in followers.values():
         follower.holder = config.holder
         if config.hold is not None and not follower.target.adapter:
-            follower.hold = follower.initial_hold = config.hold
-            updater.wake()
+            follower.start_held(config.hold)
         tasks.create_task(follower.run())
     tasks.create_task(updater.run())
     tasks.create_task(right.run())

@@ -22,7 +22,6 @@ from ..access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER, is_preflight
 from ..drivers.limits import EngineLimits
 from ..drivers.routes import SGLANG, UPDATES, VLLM, RouteKind, Routes
 from ..errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
-from ..hold_call import HOLD_PATH
 from .control_right import ControlRight
 
 _STATUS: Final = frozenset(
@@ -60,7 +59,7 @@ def need_of(request: web.Request, routes: Routes) -> Need:
     """Classify a request to a gateway whose engine has these routes."""
     path, is_read = request.path, request.method in {"GET", "HEAD", "OPTIONS"}
     is_own = "path" not in request.match_info  # the proxy's route is /{path}
-    if is_own and (path in _STATUS or (path == HOLD_PATH and is_read)):
+    if is_own and path in _STATUS:
         return Need.NOTHING
     if not is_own and routes.kind(path) is RouteKind.BLOCKED:
         return Need.KEY  # the proxy refuses it to everybody

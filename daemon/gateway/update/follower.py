@@ -128,6 +128,11 @@ class Follower:
         if news:
             self._changed()
 
+    def start_held(self, version: int) -> None:
+        """Take the hold with which the gateway was started. It counts even before the daemon has been reached."""
+        self.hold = self.initial_hold = version
+        self._changed()
+
     def _read_hold(self, status: StreamStatus) -> None:
         stored = next((each for each in status.holds if each.name == self.holder), None)
         self.is_hold_stored = self.initial_hold == (stored and stored.initial)

@@ -84,6 +84,9 @@ class HoldControl:
         """Begin or join a change, and return whether it has ended in time. Raises GatewayError if it has failed."""
         stream = follower.target.stream
         version, task = self._changes.get(stream, (None, None))
+        is_stored = follower.status and follower.is_hold_stored and not (follower.hold_problem or follower.failure)
+        if task is None and is_stored and follower.hold == call.version:
+            return True
         if task is None or version != call.version:
             if task:
                 task.cancel()

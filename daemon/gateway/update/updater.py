@@ -25,7 +25,7 @@ import structlog
 
 from ...client.errors import LocalError, UnknownVersionError
 from ...client.fleet import Turn
-from ...client.schemas import VersionInfo
+from ...client.schemas import StreamState, VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
 from ..core.events import (
@@ -139,7 +139,7 @@ class Updater:
     def is_settled(self, follower: Follower) -> bool:
         """Return whether a stream has no update under way or due."""
         stream = self.state.streams[follower.target.stream]
-        return stream.phase is State.IDLE and self._next(follower) is None
+        return stream.phase is State.IDLE and not (self._next(follower) or self._awaits_preparation(follower))
 
     def delay(self) -> str:
         """Return what keeps the model from its next version, or ""."""
@@ -205,7 +205,8 @@ class Updater:
                 continue
             is_behind = follower.head is not None and (stream.applied is None or follower.head > stream.applied.order)
             is_behind &= follower.hold is None
-            follower.is_apart &= bool(version) or follower.hold is not None
+            has_caught_up = stream.applied and follower.current and stream.applied.order >= follower.current
+            follower.is_apart &= follower.hold is not None or not has_caught_up
             self.turns.end_reload(stream.name, goes_on=bool(version or (is_behind and not self.refusal(follower))))
             self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
             await self.gate.wait(self.context.watch_s)
@@ -218,15 +219,8 @@ class Updater:
         applied, refused = self.gate.applied(stream), self.state.refusals(stream)
         known = [*follower.held, follower.ahead] if applied and follower.ahead else follower.held
         if follower.hold is not None:
-            if files := self._preparation(follower):
+            if (files := self._preparation(follower)) or self._awaits_preparation(follower):
                 return files
-            if (
-                applied
-                and follower.current
-                and applied.order > follower.current
-                and self.context.must_prepare(follower)
-            ):
-                return None  # its own version's files are still being written
             if target := follower.hold_target:
                 return None if target.manifest in refused or identity(target) == applied else target
             known = [each for each in follower.held if each.version <= follower.hold]
@@ -239,10 +233,18 @@ class Updater:
         if (applied := self.state.model.applied) is None or not self.context.must_prepare(follower):
             return None
         refused = self.state.refusals(follower.target.stream)
-        later = [
-            each for each in follower.held if identity(each).order >= applied.order and each.manifest not in refused
-        ]
-        return min(later, key=lambda each: (not each.path, identity(each).order), default=None)
+        later = [each for each in follower.held if each.path and identity(each).order >= applied.order]
+        return min(
+            (each for each in later if each.manifest not in refused), key=lambda e: identity(e).order, default=None
+        )
+
+    def _awaits_preparation(self, follower: Follower) -> bool:
+        """Return whether such files are being written."""
+        applied, status = self.state.model.applied, follower.status
+        if not (applied and status and self.context.must_prepare(follower)):
+            return False
+        is_ahead = follower.current is not None and applied.order > follower.current
+        return is_ahead or status.state in {StreamState.REBUILDING, StreamState.PUBLISHING}
 
     async def _try(self, follower: Follower, newest: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""

@@ -20,7 +20,10 @@ from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.gossip import state
+from patchswarm.protocol.wire.manifest import StreamRecord
+from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.slots.doubts import Damage
 
 from .test_on_demand import Fleet
 
@@ -132,7 +135,7 @@ async def test_a_move_back_waits_for_running_requests_and_empties_the_prefix_cac
         assert vllm.count("/reset_prefix_cache") == flushes + 1
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm, rebuild, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 6)
@@ -179,6 +182,25 @@ async def test_a_step_that_cannot_be_undone_is_preceded_by_a_copy_which_is_check
         assert (await fleet.hold(2), fleet.copies()) == ([(2, "delta")], ["1-1"])
 
 
+@pytest.mark.extended
+async def test_a_hold_outlasts_a_doubt_and_a_new_epoch_until_its_number_is_used_again(root, vllm):
+    async with fleet_of(root, vllm) as fleet:
+        await fleet.commit(4, 5)
+        await fleet.start(hold=4)
+        await fleet.serving(4)
+        record = StreamRecord(host.STREAM, 2, fleet.head.driver.swarm.gossip.streams[host.STREAM].publisher)
+        await fleet.head.node.service.accept("stream", sign(record, fleet.head.identity.ca_key))
+        await fleet.publish(2)
+        await until(lambda: fleet.copies() == ["1-4"])
+        fleet.member.node.replicas[host.STREAM].slots.doubts.add((0, 0), (2, 2), "damage", Damage(("embed",), ()))
+        updater = fleet.gateway.updater
+        await until(lambda: updater.context.model.doubts.cleared(updater.state.model.applied))
+        assert (await fleet.verifies(), len(fleet.gateway.status.moves)) == (4, 1)
+        await fleet.head.publish(host.STREAM, root / "5", version=4)
+        await fleet.gateway.until(lambda now: now.applied and now.applied.epoch == 2)
+        fleet.assert_holds(5)
+
+
 async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(root, sglang):
     async with head_of(root, min_interval_s=0.0, slots=1) as head:
         for version in 1, 2, 3:
@@ -193,6 +215,7 @@ async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(roo
                 assert (sglang.weights, read_weights(sglang.adapters["poet"])) == expected
 
 
+@pytest.mark.extended
 async def test_every_host_of_an_engine_keeps_the_version_or_none_changes(root, vllm, monkeypatch):
     token = "the-secret-of-the-group"
     async with (

@@ -21,6 +21,7 @@ class Version(msgspec.Struct):
 
 async def test_busy_files_are_not_served_after_a_later_version():
     updater = MagicMock()
+    updater.context.model = AsyncMock(hold=None, hold_target=None)
     updater.old_files.takes_relative.return_value = False
     choice = VersionChoice(Starts(3), None, "qwen", updater, AsyncMock(), print, None, OtherNodes())
     backlog = SimpleNamespace(start=Version(1, "a"), end=Version(3, "c"), changed_files=[])

@@ -25,6 +25,7 @@ from patchswarm.daemon.client.errors import (
     UnknownStreamError,
     UnknownVersionError,
 )
+from patchswarm.daemon.client.schemas import HoldRequest
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
@@ -122,6 +123,11 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
                 await ask
         with pytest.raises(UnknownVersionError, match="cannot lead back from version 5 to version 2"):
             await fleet.client.delta(STREAM, 5, 2, relative=True)
+        await fleet.client._hold(STREAM, "engine", HoldRequest(version=1))
+        for start, end in [(2, 1), (6, 5), (6, 1)]:
+            delta = await fleet.client.delta(STREAM, start, end, relative=True)
+            assert listed(delta) == listed(relative_delta(fleet.tensors(start), fleet.tensors(end)))
+            check_sums(fleet.check(delta, start, end), await fleet.client.sums(STREAM, end))
 
 
 async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch):
