@@ -17,6 +17,7 @@ async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stop
     await host.publish(2)
     await until(lambda: host.vllm.silent_after == "", 60)
     assert host.updater.state.trouble == ""
+    host.vllm.workers_free.clear()  # an answered ping would end the commit, perhaps before it is seen to be overdue
     host.updater.limits.stall_s = 0.2
     await until(lambda: "--stall-timeout" in host.updater.state.trouble, 60)
     host.updater.engine_stopped("it hangs")
