@@ -16,11 +16,9 @@ from typing import Final
 from ..client.fleet import FleetGateway, FleetHost, FleetStatus
 
 _ANSWER_S: Final = 0.25
-"""How long `collect` waits for the list."""
+"""How long `collect` waits for the list. After that, it returns what was seen since its last call."""
 _LATE_S: Final = 5.0
 """A slower answer does not tell when a version came to be served."""
-_RECENT_S: Final = 60.0
-"""For how long a count stands in for one that is not here yet."""
 _GIVE_UP_S: Final = 4 * 3600.0
 _MAX_PENDING: Final = 64
 
@@ -35,7 +33,7 @@ class FleetMonitor:
         self._values: dict[str, float] = {}
         self._awaited: set[str] = set()
         """The hosts that serve, or did until their engine began to restart or reload."""
-        self._published_s = self._listed_s = 0.0
+        self._published_s = 0.0
         self._asked = self._answered = 0
         self._is_late = False
         self._thread: threading.Thread | None = None
@@ -61,8 +59,6 @@ class FleetMonitor:
             if not self._is_late:
                 self._is_late = not self._changed.wait_for(lambda: self._answered >= asked, _ANSWER_S)
             values, self._values = self._values, {}
-            if time.monotonic() > self._listed_s + _RECENT_S:
-                values.pop("serving_hosts", None)
             return values
 
     def _ask(self) -> None:
@@ -106,7 +102,7 @@ class FleetMonitor:
         # A trainer node that hears of no other node has lost the head, and an older release reports no engines.
         is_connected = any(host.role == "publisher" for host in online) or bool(engines)
         if serving or (is_connected and all(host.source == "report" for host in online)):
-            self._values["serving_hosts"], self._listed_s = len(serving), now_s
+            self._values["serving_hosts"] = len(serving)
         awaited = [
             (host, each)
             for host, each in engines

@@ -120,7 +120,7 @@ def base_weights(model: Any, adapter: str, state: Mapping[str, Any]) -> BaseWeig
     found, biases = BaseWeights(inner), getattr(model.peft_config[adapter], "bias", "none")
     for live, tensor in without_wrappers(state).items():
         key = live.rpartition(".")[2]
-        if (prefix := live.removesuffix(key)) not in owners:
+        if (prefix := live.removesuffix(key)) not in owners or key == "_extra_state":
             continue
         plain, module = owners[prefix]
         layers = [modules.get(prefix[: each.start()]) for each in re.finditer(r"base_layer\.", prefix)]

@@ -92,7 +92,11 @@ class ModelExporter:
         from .base_changes import BaseChanges
 
         self._base_changes = self._base_changes or BaseChanges(self.base())
-        return self._base_changes.warnings(model, adapter, state)
+        try:
+            return self._base_changes.warnings(model, adapter, state)
+        except Exception as error:  # the adapter needs none of the base's tensors, which may be of any kind
+            problem = f"the base weights could not be checked for changes ({type(error).__name__}: {error})"
+            return [problem, *adapters.initialization_warnings(vars(model.peft_config[adapter]))]
 
     def reference(self, name: str | os.PathLike[str]) -> Reference:
         """Return the checkpoint that `quantize_like` names, which is read once. Raises BadInputError."""

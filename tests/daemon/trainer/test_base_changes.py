@@ -146,3 +146,10 @@ def test_a_saved_adapter_is_judged_by_its_live_model(base, publisher, tmp_path):
     config.write_text(json.dumps(json.loads(config.read_text()) | {"r": 4}))  # as after PEFT's conversion
     publisher.publish(saved, dtype="auto")
     assert not publisher.last.warnings
+
+
+def test_a_check_that_fails_is_reported_and_stops_no_publish(base, warnings, monkeypatch):
+    monkeypatch.setattr(base_changes, "_checksums", lambda _: torch.empty(-1))
+    text = warnings(adapted(load(base), init_lora_weights="olora"))
+    assert "could not be checked" in text
+    assert "'olora' may have changed" in text
