@@ -151,7 +151,7 @@ def no_update_follows_a_failed_one(patch):
 
 
 BUGS = [
-    (a_failed_pause_of_an_update_resumes_the_engine, "trainer's pause", 304),
+    (a_failed_pause_of_an_update_resumes_the_engine, "trainer's pause", 1550),
     (a_refused_adapter_cuts_all_requests, "isolation", 384),
     (an_update_waits_for_the_drain_of_another_stream, "isolation", 449),
     (all_hosts_reload_at_once, "turns", 255),
