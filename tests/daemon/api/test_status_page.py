@@ -109,6 +109,9 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         assert (await tab.run(CELLS.format("fleet")))[0][9] == __version__
         assert (await tab.run(CELLS.format("links")))[0][5] == "\N{EN DASH}"  # the head has downloaded nothing
         assert "Rebuild" in await tab.run("document.querySelector('#stages').innerText")
+        member.node.service.hosts.register("g", Registration(streams=streams, held={STREAM: 1}, ttl_s=600))
+        await tab.until(f"{CELLS.format('fleet')}[0][2] === 'held at 1'")
+        assert (await tab.run(SUMMARY)).split(",")[3] == "0"  # none is lagging
         assert tab.complaints == []
 
         await head.stop()

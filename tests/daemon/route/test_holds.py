@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from daemon.route.test_haproxy import complete
 from daemon.route.test_join import cluster_behind_nat
-from daemon.route.test_placement import SIZES, fleet, router_of  # noqa: F401
+from daemon.route.test_placement import ADAPTERS, SIZES, answers, fleet, router_of  # noqa: F401
 from daemon.single import member_of, until
 from local_fleet import free_port
 from msgspec.structs import replace
@@ -114,6 +114,7 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head):
     assert {await run.who() for _ in range(4)} == {("trainee", 4), ("judge", 4)}
 
 
+@pytest.mark.extended
 async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run):
     await run.step(2)
 
@@ -171,6 +172,20 @@ async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(roo
         call = asyncio.create_task(hold(router.url))
         await cluster.start("head")
         assert (await complete(router, (await call).headers)).json()["choices"][0]["text"] == "1 1 "
+
+
+@pytest.mark.extended
+async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):  # noqa: F811
+    judge, _ = [await fleet.join(**ADAPTERS) for _ in range(2)]
+    router = await fleet.router("a")
+    await router.using(2)
+    await fleet.publish("a", 2)
+    await fleet.client.wait_fleet("a", 2, timeout_s=20)
+    held = await asyncio.to_thread(patchswarm.hold, router.url, judge.url, 1)
+    await router.using(2, kept=1)
+    assert {version for _, version in await answers(router, "a")} == {"2"}
+    assert len(set(await answers(router, "b"))) == 2
+    assert (await complete(router, held.headers, model="a")).json()["choices"][0]["text"] == "1 1 "
 
 
 async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
