@@ -459,8 +459,8 @@ async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_
     await gateway.engine.allow(0)
     request = asyncio.create_task(complete(client))
     await gateway.engine.until(lambda: gateway.engine.running)
-    api = SimpleNamespace(end_requests=lambda _secret: gateway.engine.stop())  # a 503, which HAProxy retries
-    syncer = SimpleNamespace(api=api, secret="", outages=SimpleNamespace())
+    end_requests = gateway.engine.stop  # a 503, which HAProxy retries
+    syncer = SimpleNamespace(end_requests=end_requests, outages=SimpleNamespace())
     await _drain(haproxy, syncer, asyncio.Future(), RouterConfig(listen=("127.0.0.1", free_port()), grace_s=0))
     answer = await request
     assert (answer.status, answer.json()["error"]["type"]) == (503, "RouterStopping")
