@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, median
@@ -91,6 +92,8 @@ def _describe(name: str, run: Run) -> None:
         if "version" not in key and (values := run.logged(key)):
             spread = f"median {median(values):.3g}, from {min(values):.3g} to {max(values):.3g}"
             print(f"  {key}: mean {mean(values):.3g}, {spread}, in {len(values)} steps")
+    methods = Counter(method for step in run.steps for method in step.methods.values())
+    print(f"  the rollout hosts' loads: {', '.join(f'{count} x {method}' for method, count in methods.items())}")
     moves = (f"step {each.step} ({each.method}, {each.seconds:.1f} s) {each.reward:.2f}" for each in run.moves)
     print(f"  held host: {', '.join(moves)}")
     for each in run.comparisons:

@@ -78,6 +78,11 @@ class _FleetTraining(Training):
         record = self._run.steps[-1]
         record.hosts = dict(Counter(map(self._cluster.name_of, self._labels["gateway"])))
         record.lags = dict(Counter(self._versions[-2] - version for version in self._labels["weight_version"]))
+        for host in (self._east, self._west):
+            with contextlib.suppress(OSError):  # it has been killed
+                for move in host.ask("GET", "/patchswarm/status")["moves"] if host.node.name in record.hosts else ():
+                    if move["version"] in self._labels["weight_version"]:
+                        record.methods[host.node.name] = move["method"]
         if self._held.node.name in record.hosts:
             self._run.failures.append(f"step {step} got rollouts from the host that evaluates")
         if step % EVALUATE_EVERY == 0:

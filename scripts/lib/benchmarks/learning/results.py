@@ -27,6 +27,8 @@ class Step(msgspec.Struct):
     log: dict[str, float]
     hosts: dict[str, int] = {}
     lags: dict[int, int] = {}
+    methods: dict[str, str] = {}
+    """How each of those hosts had loaded the samples' version."""
 
 
 class Move(msgspec.Struct):

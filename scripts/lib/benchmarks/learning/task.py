@@ -21,6 +21,7 @@ BASE: Final = 5
 LENGTH: Final = 3
 BATCH: Final = 32
 TEMPERATURE: Final = 0.7
+_IDLE_UNITS: Final = 640
 _END: Final = "<|endoftext|>"
 _DIGITS: Final = "0123456789"[:BASE]
 _ALL: Final = ["".join(digits) for digits in itertools.product(_DIGITS, repeat=4)]
@@ -53,13 +54,27 @@ def write_model(folder: Path, seed: int) -> Path:
         pad_token_id=BASE,
     )
     torch.manual_seed(seed)
-    transformers.Qwen3ForCausalLM(config).bfloat16().save_pretrained(folder)
+    model = transformers.Qwen3ForCausalLM(config).bfloat16()
+    _pad(model)
+    model.save_pretrained(folder)
     tokenizer = Tokenizer(models.BPE({digit: int(digit) for digit in _DIGITS}, []))
     tokenizer.decoder = decoders.Fuse()
     tokenizer.add_special_tokens([_END])
     wrapped = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=_END, pad_token=_END)
     wrapped.save_pretrained(folder)
     return folder
+
+
+def _pad(model: Any) -> None:
+    """Add MLP units of zeros, which affect no output and get no gradient.
+
+    A step changes most other weights. Without these, a delta would exceed the model's size, and engines would reload.
+    """
+    model.config.intermediate_size += _IDLE_UNITS
+    for name, weight in model.named_parameters():
+        if ".mlp." in name:
+            sides = (0, _IDLE_UNITS) if "down_proj" in name else (0, 0, 0, _IDLE_UNITS)
+            weight.data = torch.nn.functional.pad(weight.data, sides)
 
 
 def trainer_arguments(folder: Path, seed: int, steps: int) -> dict[str, Any]:
