@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import re
 import time
 from collections.abc import Mapping
 from itertools import zip_longest
@@ -22,6 +23,7 @@ import patchswarm
 from . import task
 from .results import Comparison, Move, Run
 
+_LOAD: Final = re.compile(r'"message":"moved".*"version":(\d+),"method":"(\w+)"')
 _TRL_FLAGS: Final = ("--logprobs-mode", "processed_logprobs", "--generation-config", "vllm")
 
 
@@ -34,16 +36,19 @@ class Evaluator:
 
     def evaluate(self, step: int, version: int, *, compare: bool = False) -> None:
         """Score a step's greedy answers. With `compare`, also keep its logprobs and the head's files."""
-        cluster, start_s = self._cluster, time.monotonic()
+        cluster, before, start_s = self._cluster, len(loads_of(self._host)), time.monotonic()
         held = patchswarm.hold(cluster.endpoint, f"http://{self._host.address}", version, timeout_s=TIMEOUT_S)
-        seconds, move = time.monotonic() - start_s, self._host.ask("GET", "/patchswarm/status")["moves"][-1]
+        seconds = time.monotonic() - start_s
         headers = {"Authorization": f"Bearer {cluster.token}", **held.headers}
         answer, gateway = _complete(cluster.endpoint, headers, prompt=task.HELD_OUT, temperature=0)
-        versions = {answer["weight_version_start"], answer["weight_version_end"], move["version"]}
+        versions = {answer["weight_version_start"], answer["weight_version_end"]}
         if versions != {version} or not self._host.answers_as(gateway):
             self._run.failures.append(f"version {version} was evaluated on {cluster.name_of(gateway)} with {versions}")
         reward = mean(task.score(task.HELD_OUT[each["index"]], each["text"]) for each in answer["choices"])
-        self._run.moves.append(Move(step, move["method"], seconds, reward, len(self._run.steps)))
+        methods = {method for _, method in loads_of(self._host)[before:]}  # a long move takes several loads
+        self._run.moves.append(
+            Move(step, " and ".join(sorted(methods)) or "no load", seconds, reward, len(self._run.steps))
+        )
         if compare:
             cluster.head.client.pull(STREAM, self._folder / f"step-{step}", version)
             self._logprobs[step] = _logprobs(cluster.endpoint, headers)
@@ -57,6 +62,12 @@ class Evaluator:
                 fresh = _logprobs(engine.url, {})
             different = (sum(a != b for a, b in zip_longest(fresh, self._logprobs[each])) for each in (step, other))
             self._run.comparisons.append(Comparison(step, len(fresh), *different))
+
+
+def loads_of(host: Host) -> list[tuple[int, str]]:
+    """Return the version and method of each load in a host's log. Its status has only the last few."""
+    log = host.node.log.with_stem(f"{host.node.name}-serve").read_text(errors="replace")
+    return [(int(version), method) for version, method in _LOAD.findall(log)]
 
 
 def _logprobs(url: str, headers: Mapping[str, str]) -> list[tuple[str, float]]:

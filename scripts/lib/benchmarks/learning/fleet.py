@@ -20,7 +20,7 @@ import patchswarm
 from patchswarm.daemon.integrations.trl_grpo import FleetGRPOTrainer
 
 from . import task
-from .evaluation import Evaluator
+from .evaluation import Evaluator, loads_of
 from .results import EVALUATE_EVERY, KILL_STEP, LAG, REJOIN_STEP, RESTART_STEP, Run
 from .training import Training
 
@@ -79,10 +79,8 @@ class _FleetTraining(Training):
         record.hosts = dict(Counter(map(self._cluster.name_of, self._labels["gateway"])))
         record.lags = dict(Counter(self._versions[-2] - version for version in self._labels["weight_version"]))
         for host in (self._east, self._west):
-            with contextlib.suppress(OSError):  # it has been killed
-                for move in host.ask("GET", "/patchswarm/status")["moves"] if host.node.name in record.hosts else ():
-                    if move["version"] in self._labels["weight_version"]:
-                        record.methods[host.node.name] = move["method"]
+            if host.node.name in record.hosts:
+                record.methods[host.node.name] = dict(loads_of(host)).get(self._labels["weight_version"][0], "unknown")
         if self._held.node.name in record.hosts:
             self._run.failures.append(f"step {step} got rollouts from the host that evaluates")
         if step % EVALUATE_EVERY == 0:
