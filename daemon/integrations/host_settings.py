@@ -123,8 +123,3 @@ def is_declared(publisher: Publisher) -> bool:
         return True
     signed, own = Declaration.decode(patience_of(publisher).call(latest)), Declaration.decode(own.encode())
     return signed == own or not (signed.binding or own.binding)
-
-
-def warn_of_hosts(publisher: Publisher) -> None:
-    """Log new findings about the hosts' settings, for a hook that neither waits for the fleet nor collects metrics."""
-    declarer_of(publisher).look()

@@ -14,7 +14,7 @@ import patchswarm
 from patchswarm.daemon.client.errors import PROBLEMS
 from patchswarm.daemon.client.fleet import Turn
 from patchswarm.protocol.wire.manifest import CheckResult
-from patchswarm.protocol.wire.reports import UpdateCall
+from patchswarm.protocol.wire.reports import SettingsReport, UpdateCall
 
 from .markdown import ROOT, pages
 
@@ -88,7 +88,8 @@ def test_every_type_that_the_api_returns_is_public():
     found = set().union(*(classes(hint) for value in PUBLIC.values() for hint in results(value)))
     ours = {each for each in found if inspect.isclass(each) and each.__module__.startswith("patchswarm")}
     assert patchswarm.FleetGateway in ours
-    assert ours - set(PUBLIC.values()) == {Turn, CheckResult, UpdateCall}, "gateways send them; no call returns them"
+    sent = {Turn, CheckResult, SettingsReport, UpdateCall}
+    assert ours - set(PUBLIC.values()) == sent, "gateways send them; no call returns them"
 
 
 def test_names_load_on_first_use():

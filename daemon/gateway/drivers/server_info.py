@@ -56,7 +56,7 @@ def sglang_settings(info: Mapping[str, Any], context: int | None) -> ActualSetti
 
 
 def _sglang_dtype(config: Mapping[str, Any]) -> str:
-    """Resolve "auto" as `_get_and_verify_dtype` in SGLang's `configs/model_config.py` does."""
+    """Resolve "auto" as SGLang does."""
     dtype = canonical(config.get("dtype") or config.get("torch_dtype"))
     if dtype in {"bfloat16", "float16"}:
         return str(dtype)
