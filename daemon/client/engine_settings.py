@@ -255,7 +255,7 @@ def overrides_in(value: Any) -> dict[str, Any]:
     except ValueError:
         return {}
     renamed = {"rope_scaling": "rope_parameters", "type": "rope_type"}
-    return {renamed.get(key, key): each for key, each in value.items()} if isinstance(value, Mapping) else {}
+    return {renamed.get(key) or key: each for key, each in value.items()} if isinstance(value, Mapping) else {}
 
 
 def read_options(engine: str, options: Mapping[str, Any]) -> dict[str, Value]:

@@ -181,7 +181,9 @@ class StreamHolds:
         """A disk that has no room for a copy must not fill up with steps instead."""
         cramped = {name for name, (error, _) in self._failures.items() if isinstance(error, NoSpaceError)}
         self._replica.rebuilds.catch_up.held = [
-            HeldVersion(each.target.order, each.target.manifest, each.copy and each.copy.order, name not in cramped)
+            HeldVersion(
+                each.target.order, each.target.manifest, each.copy.order if each.copy else None, name not in cramped
+            )
             for name, each in self._records.items()
             if each.target
         ]

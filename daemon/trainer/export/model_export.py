@@ -75,7 +75,8 @@ class ModelExporter:
 
     def saved_adapter_warnings(self, directory: Path) -> list[str] | None:
         """Judge a saved adapter by the base weights of its live model. Return None if those are not at hand."""
-        if (model := self._adapted and self._adapted()) is None or not (saved := adapters.saved_settings(directory)):
+        model = self._adapted() if self._adapted else None
+        if model is None or not (saved := adapters.saved_settings(directory)):
             return None
         state = dict(model.named_parameters())  # a state dict may need the other ranks
         if any(hasattr(each, "ds_id") for each in state.values()) or any(
