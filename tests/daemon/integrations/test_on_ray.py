@@ -158,7 +158,7 @@ async def test_a_tool_agent_finishes_a_preempted_turn_on_another_host(cluster, s
         await fleet.routed()
         for each in hosts:
             await each.engine.allow(12 + 5)
-        tokenizer = AutoTokenizer.from_pretrained(verl_run._chatml_tokenizer(model, tmp_path / "tokenizer"))
+        tokenizer = AutoTokenizer.from_pretrained(verl_run.chatml_tokenizer(model, tmp_path / "tokenizer"))
         arguments = (DictConfigWrap(config), client, tokenizer, None, RLHFDataset, DictConfigWrap(config.data))
         agent = ToolAgentLoop(*arguments, tools=ToolListWrap([FUNCTION_TOOL_REGISTRY["count_letters"]]))
         prompt = [{"role": "user", "content": "Count."}]
@@ -193,7 +193,7 @@ def test_a_failed_background_publish_ends_the_job(cluster):
     trainer, publish = Trainer.remote(), Future()
     running = trainer.fit.remote()
     publish.set_exception(OSError("the disk is full"))
-    backend._finish(None, trainer, 3, publish, {})
+    backend._finish(None, trainer, 3, publish, range(0))
     with pytest.raises(ray.exceptions.RayActorError):
         ray.get(running, timeout=600)
 
