@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import operator
 import os
 import time
@@ -14,6 +15,8 @@ from .endpoint import _RETRIED, Endpoint, RolloutError, _TryAgainError, run_bloc
 
 _POLL_S: Final = 20.0
 """How long one call waits, so that no proxy takes its connection for idle."""
+_PAUSE_S: Final = 0.25
+"""The time between calls, in case a host answers without waiting."""
 _LEAST_S: Final = 10.0
 """The time that a call gets to pass through the router, however short the timeout is."""
 
@@ -83,6 +86,7 @@ async def change_hold(endpoint: Endpoint, request: HoldRequest, *, wait: bool) -
                 state = "released" if result.version is None else f"held at version {result.version}"
                 problem = f"{result.host} is {state}, but is not there after {timeout_s:g} s: {result.reason}"
                 raise RolloutError(problem, remedy="repeat the call to wait longer")
+            await asyncio.sleep(_PAUSE_S)
 
 
 def _result(url: str, status: int, body: bytes) -> HostHold:
@@ -93,7 +97,7 @@ def _result(url: str, status: int, body: bytes) -> HostHold:
     except (msgspec.DecodeError, UnicodeDecodeError):
         if status in _RETRIED:  # from a load balancer
             raise _TryAgainError(f"HTTP {status}") from None
-        remedy = "give the address of 'patchswarm route', and upgrade it if it is 0.4.0 or older"
+        remedy = "give the address of 'patchswarm route', newer than 0.4.0; for your own HAProxy, renew --print-config"
         raise RolloutError(f"{url} cannot hold hosts (HTTP {status})", remedy=remedy) from None
     if error.retryable:
         raise _TryAgainError(error.message)

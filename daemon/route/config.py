@@ -97,7 +97,9 @@ ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
 """Holds the socket address of the frontend `attempts`, in hexadecimal."""
 FLOOR_VARIABLE: Final = "proc.ps_floor"
 UNEVEN_VARIABLE: Final = "proc.ps_uneven"
-"""Is 1 while a gateway in the list refuses a stream that another one serves, or while one is held."""
+"""Is 1 while a gateway in the list refuses a stream that another one serves, or is about to be held."""
+HELD_VARIABLE: Final = "proc.ps_held"
+"""Is 1 while a gateway is held."""
 HELD_ACLS: Final = (9501, 9502)
 """The IDs of the ACLs that look for a `held_pattern` in the headers and in the body."""
 PASSED: Final = "passed"
@@ -179,12 +181,12 @@ _PLACING: Final = f"""\
     http-response sc-set-gpt(1,0) res.hdr({UNREADY_HEADER}),crc32 if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
     http-response sc-set-gpt(2,0) srv_id if unready !{{ res.hdr({STATUS_HEADER}) -m found }}
     # A held gateway may have the version, if the patterns have missed it or the others have only just moved on.
-    acl uneven var({UNEVEN_VARIABLE}) -m int gt 0
+    acl has_held var({HELD_VARIABLE}) -m int gt 0
     acl not_ready res.hdr({STATUS_HEADER}) -m str 409
     acl not_news res.hdr(Retry-After) -m found
     acl not_news sc_get_gpt(4,0) gt 0
-    http-response sc-set-gpt(0,0) 0 if uneven not_ready !not_news
-    http-response sc-set-gpt(4,0) 1 if uneven not_ready !not_news
+    http-response sc-set-gpt(0,0) 0 if has_held not_ready !not_news
+    http-response sc-set-gpt(4,0) 1 if has_held not_ready !not_news
     use_backend {API_BACKEND} if asks
     use_backend {DIRECT} if pinned"""
 """A request's tags are its place, the stream and the server of its last refusal, whether the place is an owner's, and
@@ -573,7 +575,7 @@ defaults
 def held_pattern(versions: Sequence[int]) -> str:
     """Return a regular expression for the constraints that may name one of these versions, or "" for none.
 
-    It only saves an attempt, so it may leave versions out. `placement` reads the constraint itself.
+    It may leave versions out, which costs a request one attempt. `placement` reads the constraint itself.
     """
     names = '(exact_version"|max_version"|any_of"|version-exact|version-max|version-any-of)'
     numbers = "|".join(f"{each:d}" for each in versions[-_MAX_PATTERNED:])

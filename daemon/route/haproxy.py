@@ -38,6 +38,7 @@ from .config import (
     FLOOR_VARIABLE,
     FRONTEND,
     HELD_ACLS,
+    HELD_VARIABLE,
     MOVES,
     NOBODY,
     REFUSED_VARIABLE,
@@ -291,10 +292,10 @@ class Haproxy:
         """Return the socket that takes single attempts, or "" for an earlier configuration. Raises RouterError."""
         return os.fsdecode(bytes.fromhex(await self._variable(ENTRANCE_VARIABLE)))
 
-    async def separate_streams(self, floor: Order, *, is_uneven: bool) -> None:
-        """Set the values of FLOOR_VARIABLE and UNEVEN_VARIABLE. Raises RouterError."""
+    async def separate_streams(self, floor: Order, *, is_uneven: bool, has_held: bool = False) -> None:
+        """Set the values of FLOOR_VARIABLE, UNEVEN_VARIABLE and HELD_VARIABLE. Raises RouterError."""
         settings = f"{FLOOR_VARIABLE} str({floor[0]:d}.{floor[1]:d})", f"{UNEVEN_VARIABLE} int({is_uneven:d})"
-        await self._run("; set var ".join(("experimental-mode on", *settings)))
+        await self._run("; set var ".join(("experimental-mode on", *settings, f"{HELD_VARIABLE} int({has_held:d})")))
 
     async def divert_held(self, pattern: str) -> None:
         """Send `placement` the requests that match. An earlier configuration ignores this. Raises RouterError."""

@@ -96,8 +96,16 @@ class Holds:
 
     @property
     def exist(self) -> bool:
-        """Whether a gateway is held, or is about to be."""
-        return bool(self._held or self._leaving)
+        """Whether a gateway is held."""
+        return bool(self._held)
+
+    @property
+    def are_starting(self) -> bool:
+        """Whether a call is holding a gateway that HAProxy still uses.
+
+        Only then do all large requests pass through this process, which could not carry a whole fleet's for long.
+        """
+        return any(each.listed and each.id in self._leaving for each in self._selector.gateways)
 
     @property
     def passed(self) -> list[int]:
@@ -171,10 +179,10 @@ class Holds:
         found = [each for each in found if each.online] or sorted(found, key=lambda each: each.last_contact_s)[:1]
         found = [each for each in found if each.gateways] or found  # such as the head's daemon on the same machine
         if not found:
-            names = [each.name for each in self._hosts if each.online and each.gateways]
-            if not names:
+            if not any(each.online and each.gateways for each in self._hosts):
                 raise NoGatewayError(f"no host serves stream {self._stream} yet")
-            raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}, only {_some(names)}"))
+            # No gateway has checked the caller's token yet, so the error names no other host.
+            raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}"))
         if len(found) > 1:
             nodes = _some([each.node[:10] for each in found])
             raise InvalidRequestError(f"{name!r} names {len(found)} hosts", remedy=f"give one of the node IDs {nodes}")

@@ -92,8 +92,8 @@ class Placement:
         self._router, self._entrance = router, await router.entrance()
         states = {state for each in gateways if each.is_used for state in each.streams.items()}
         states |= {(self._stream, each.listed) for each in gateways if each.is_used}
-        is_uneven = len(states) > len(dict(states)) or self._holds.exist
-        await router.separate_streams(self._selector.floor(), is_uneven=is_uneven)
+        is_uneven = len(states) > len(dict(states)) or self._holds.are_starting
+        await router.separate_streams(self._selector.floor(), is_uneven=is_uneven, has_held=self._holds.exist)
         await router.divert_held(held_pattern(self._holds.passed))
 
     def extend(self, app: web.Application) -> None:
@@ -169,18 +169,18 @@ class Placement:
             constraint = find_constraint(request, waiting.fields)
         except GatewayError:  # any gateway can refuse it
             return None
-        if not is_required and self._holds.prefers_others(constraint, made, is_passed=is_passed):
-            return None
         if is_required and not constraint.names(constraint.first_from(0) or 0):
             raise InvalidRequestError(f"{HELD_HEADER} needs a version", remedy="add X-Weight-Version-Exact")
         began_s = time.monotonic()
         while True:
-            if not ((is_named := self._holds.is_named(constraint)) or is_required):
+            is_named = self._holds.is_named(constraint)
+            if not is_required and (not is_named or self._holds.prefers_others(constraint, made, is_passed=is_passed)):
                 return None
             named = self._holds.named_by(constraint, session_of(request.headers), made)
             if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
                 return response
-            wait_s = (WAIT_S if is_named else RETURN_S) if constraint.wait_s is None else constraint.wait_s
+            # This router may have yet to hear of a hold, if another has set it or a daemon has restarted.
+            wait_s = WAIT_S if constraint.wait_s is None else constraint.wait_s
             if time.monotonic() >= began_s + wait_s / attempts(request):
                 raise NoGatewayError(f"no {'reachable ' if is_named else ''}host is held at {constraint}")
             await asyncio.sleep(_POLL_S)

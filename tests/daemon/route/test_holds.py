@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import io
 import json
 import re
 import socket
@@ -10,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from click.testing import CliRunner
 from daemon.route.test_haproxy import complete
 from daemon.route.test_join import cluster_behind_nat
@@ -25,7 +27,7 @@ from daemon.route import test_workers
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.gateway.constraint import Constraint
-from patchswarm.daemon.route import holds
+from patchswarm.daemon.route import forwarding, holds, placement
 from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
@@ -61,7 +63,7 @@ async def command(*words):
     return await asyncio.to_thread(CliRunner().invoke, main, [str(each) for each in words])
 
 
-async def test_an_evaluation_and_a_teacher_run_beside_training(run, head):
+async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkeypatch):
     sessions = [{"X-Session-Id": str(number)} for number in range(3)]
     assert len({await run.who(each) for each in sessions}) == 3
     await run.hold(run.teacher.url, 1)
@@ -80,10 +82,14 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head):
     assert (await evaluation).json()["choices"][0]["text"] == "2 2 "
     async with asyncio.timeout(20):  # the paused host would keep any request that went there first
         await until(lambda: "2)" in run.router.haproxy._held_pattern)
-        for size in SIZES:
+        for size in SIZES[:2]:
             assert await run.who(size=size, exact_version=2) == ("judge", 2)
+        for size in SIZES:
+            assert await run.who(held.headers, size) == ("judge", 2)
             assert await run.who({"X-Weight-Version-Any-Of": "0, 1"}, size) == ("teacher", 1)
     await run.router.ask("/resume", {})
+    monkeypatch.setattr(forwarding, "MAX_HELD_BYTES", 0)  # training does not pass through the router's process
+    assert {await run.who(size=size, exact_version=3) for size in SIZES} == {("trainee", 3)}
     assert {await run.who(size=size, min_version=1, max_version=3) for size in SIZES} == {("trainee", 3)}
     packed = gzip.compress(json.dumps({"prompt": "x" * 999, "weight_version": {"exact_version": 1}}).encode())
     answer = await run.router.ask("/v1/completions", data=packed, headers={"Content-Encoding": "gzip"})
@@ -131,7 +137,7 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
     await run.client.register_gateway("old", Registration(url=run.judge.engine.url, streams=served, problem="old"))
     for name, version, message in (
         (run.trainee.url, 2, "would leave no host for training"),
-        ("gpu-77", 2, "has no host 'gpu-77', only "),
+        ("gpu-77", 2, "has no host 'gpu-77'; give a name"),
         (moving.result()[0].host, 2, "names 2 hosts; give one of the node IDs"),
         (run.judge.engine.url, 2, "too old to be held"),
         (run.judge.url, 0, "version 0"),
@@ -144,6 +150,7 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
         await asyncio.to_thread(patchswarm.hold, run.trainee.url, "gpu-7", 1)
     assert (await complete(run.router, {"X-Patchswarm-Held": "true"})).status == 400
     assert await run.who(exact_version=1) == ("judge", 1)
+    assert await run.who(exact_version=2) == ("trainee", 2)  # which the teacher serves too, on its way to 9
 
     await run.client.register_gateway("old", None)
     await run.judge.stop()
@@ -203,3 +210,22 @@ async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     assert not known.named_by(Constraint(min_version=3, max_version=8), b"", 0)
     prefers = partial(known.prefers_others, Constraint(exact_version=8))
     assert [prefers(0, is_passed=False), prefers(1, is_passed=True), prefers(4, is_passed=True)] == [True, False, True]
+
+
+async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_back():
+    other, held = test_workers.host(1), test_workers.host(2)
+    held = replace(held, gateways=[replace(held.gateways[0], held_at=9, url="")])
+    known = holds.Holds("s", selector := test_workers.selector(), None, None)
+
+    async def report(*hosts):
+        await selector.select(status := FleetStatus(stream="s", epoch=1, latest=9, hosts=list(hosts)))
+        known.note(status)
+
+    await report(held)
+    request = make_mocked_request("POST", "/v1/completions", {"X-Weight-Version-Exact": "9"})
+    waiting = forwarding.HeldRequest(request, io.BytesIO())
+    placing = asyncio.create_task(placement.Placement("s", selector, None, known)._to_held(waiting, 0, is_passed=False))
+    await asyncio.sleep(0)
+    assert not placing.done()
+    await report(held, other)
+    assert await asyncio.wait_for(placing, 10) is None
