@@ -22,6 +22,13 @@ COMPARED: Final = (
 OVERRIDDEN: Final = "overridden:"
 """Followed by a digest, the value of `sampling_defaults` on a host that sets some of them itself."""
 _MAX_WORD: Final = 20
+_PLAIN: Final[Mapping[str, Value]] = {
+    "kv_cache_dtype": "auto",
+    "quantization": "",
+    **dict.fromkeys(("fp32_head", "fp32_router"), False),
+    **dict.fromkeys(("rope_type", "rope_factor", "rope_original_len", "rope_theta"), "unset"),
+}
+"""The values with which an engine computes the model as it was published. A trainer need not declare them."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +41,8 @@ class ActualSettings:
     """Other values with which this engine would do the same."""
     hint: str = ""
     """Why values are missing, or how to get them."""
+    is_unreadable: bool = False
+    """Whether the engine has a route for its settings, which keeps failing."""
 
     def beside(self, declaration: Declaration) -> dict[str, Value]:
         """Return the values, with the declared one in place of each that is equivalent to it."""
@@ -45,6 +54,16 @@ class ActualSettings:
         wanted = ", ".join(self.flag(name, given[name]) for name in names)
         found = ", ".join(self.flag(name, self.values[name]) for name in names)
         return wanted and f"the stream declares {wanted}, but the engine has {found}"
+
+    def surplus(self, declaration: Declaration) -> str:
+        """Name the undeclared flags that change what the model computes, or return ""."""
+        given = declaration.settings.given()
+        flags = ", ".join(
+            self.flag(name, self.values[name])
+            for name, plain in _PLAIN.items()
+            if name not in given and self.values.get(name, plain) != plain and (name, plain) not in self.equivalents
+        )
+        return flags and f"the engine has {flags}, which the stream does not declare"
 
     def gap(self, declaration: Declaration) -> str:
         """Say which declared settings cannot be checked, or return ""."""

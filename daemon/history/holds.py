@@ -2,6 +2,7 @@
 
 Invariant: a held version can be made from what is on this host. It is in the slot or pending, or a short chain of
 steps leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a copy.
+A hold is refused without room for that copy. If the room is gone when it is needed, the build waits.
 
 Locking: everything runs on the event loop. One lock covers the records and the copies, and follows the build lock.
 """
@@ -28,6 +29,7 @@ from ...storage.patch.replay import is_reversible
 from ...storage.pins import PinStore, VersionId
 from ..client.errors import InvalidRequestError, LocalError, UnknownVersionError
 from ..client.schemas import HoldInfo, HoldRequest, LeaseInfo, VersionInfo
+from ..config.units import format_size
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers
 from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
@@ -48,6 +50,9 @@ _UNKNOWN: Final = b"?"
 """Stands for a version from which no steps lead back."""
 _LOOK_S: Final = 5.0
 _RETRY_S: Final = 30.0
+_TRIAL: Final = ".next"
+"""Ends the name under which a version is kept until all hosts of an engine have agreed to it."""
+_TRIAL_S: Final = 6 * 3600.0
 _FAILURES: Final = (LocalError, StorageError, ProtocolError, OSError)
 
 
@@ -60,6 +65,8 @@ class _Record(msgspec.Struct, frozen=True):
     """The version with that number, once it has arrived."""
     copy: VersionId | None = None
     """The copy from which it is made, or None for the slot."""
+    engine_settings: str = ""
+    """What the target declares. A hold outlasts the version's manifest."""
 
 
 class StreamHolds:
@@ -74,7 +81,7 @@ class StreamHolds:
         self._records = msgspec.json.decode(catalog.get(self._key) or b"{}", type=dict[str, _Record])
         self._failures: dict[str, tuple[Exception, float]] = {}  # with the time of the next try
         self._reversible: dict[bytes, bool] = {}  # by publish ID
-        self._building = b""
+        self._building, self._put_s = b"", time.monotonic()
         self._lock, self._used = asyncio.Lock(), asyncio.Event()
         replica.before_build = self._before_build
         self._tell_retention()
@@ -95,8 +102,14 @@ class StreamHolds:
     def _info(self, target: VersionId) -> VersionInfo | None:
         if target.order > self._replica.slots.mark.committed():
             return None  # the build that brings it is still running
-        path = self.copies.path(target)
-        return VersionInfo(**fields_of(target), proven=bool(path), path=path, on_demand=not path)
+        path, declared = self.copies.path(target), self._declared(target)
+        return VersionInfo(
+            **fields_of(target), proven=bool(path), path=path, on_demand=not path, engine_settings=declared
+        )
+
+    def _declared(self, target: VersionId) -> str:
+        stored = (each.engine_settings for each in self._records.values() if each.target == target)
+        return next(stored, self._driver.view.engine_settings(self._stream, target.manifest))
 
     def target(self, version: int | None) -> VersionId | None:
         """Return the held version with this number."""
@@ -113,8 +126,33 @@ class StreamHolds:
                         raise InvalidRequestError(f"{self._stream} has {MAX_HOLDS} holds here", remedy="release one")
                     record = _Record(request.version, request.initial, self._deleted, self.target(request.version))
                     records[name] = await self._secured(record, kept)
+                    if request.version not in {None, *(each.version for each in self._records.values())}:
+                        await self._require_room(name, records)
                 self._failures.pop(name, None)
+                self._put_s = time.monotonic()
                 await self._save(records)
+
+    async def _require_room(self, name: str, records: dict[str, _Record]) -> None:
+        """Raise NoSpaceError unless a new hold's copy fits. An engine that crashes would need it at once."""
+        record, latest = records[name], self._driver.swarm.gossip.head(self._stream)
+        if record.target and self.copies.path(record.target):
+            return
+        size_bytes = record.target.size_bytes if record.target else latest.size if latest else 0
+        staying = [record, *(each for holder, each in records.items() if holder != name.removesuffix(_TRIAL))]
+        unused = set(self.copies.stored) - {one for each in staying for one in (each.target, each.copy)}
+        free_bytes = await asyncio.to_thread(self._replica.slots.free_bytes) + sum(each.size_bytes for each in unused)
+        if free_bytes < size_bytes:
+            raise NoSpaceError(
+                f"a held version needs room for a copy of {format_size(size_bytes)}, but storage.slot_dir has "
+                f"{format_size(free_bytes)} free: free some space, or hold another host"
+            )
+
+    async def rename(self, old: str, new: str) -> None:
+        """Pass a hold on to a holder that has none."""
+        async with self._lock:
+            if new not in self._records:
+                self._failures.pop(old, None)
+                await self._save({new if name == old else name: each for name, each in self._records.items()})
 
     async def lease(self, target: VersionId, ttl_s: float) -> LeaseInfo:
         """Lease a verified copy of a held version, which is made if there is none."""
@@ -137,22 +175,34 @@ class StreamHolds:
                     await self._tend()
 
     async def _before_build(self, manifest: bytes | None) -> None:
+        """Raises StorageError if the build has to wait for a copy."""
         async with self._lock:
             self._building = manifest or b""
             if self._records and self._replica.pending.base():
                 await self._tend(manifest or _UNKNOWN)
+                for name, record in self._records.items():
+                    if record.copy is None and (error := self._write_failure(name)) and not self._replica.is_on_head:
+                        raise StorageError(f"the files stay until held version {record.version} has a copy: {error}")
+
+    def _write_failure(self, name: str) -> Exception | None:
+        """Return why a hold's copy could not be written. Waiting would not bring back a version that is lost."""
+        error, _ = self._failures.get(name, (None, 0.0))
+        return error if isinstance(error, NoSpaceError | OSError) else None
 
     @property
     def _deleted(self) -> int:
         return self._driver.swarm.gossip.deleted.get(self._stream, 0)
 
     async def _tend(self, coming: bytes = b"") -> None:
-        """A failure is reported and tried again. It never keeps the host from following the stream."""
+        """A failure is reported and tried again."""
         records = {name: each for name, each in self._records.items() if each.deleted >= self._deleted}
+        if time.monotonic() > self._put_s + _TRIAL_S:  # its gateway was killed during the call
+            records = {name: each for name, each in records.items() if not name.endswith(_TRIAL)}
         with contextlib.ExitStack() as kept, going_on("holds not saved"):
             for name, record in records.items():
                 before, retry_s = self._failures.get(name, (None, 0.0))
-                if time.monotonic() < retry_s and not (coming and self._replica.on_demand):
+                is_urgent = coming and (self._replica.on_demand or isinstance(before, NoSpaceError))
+                if time.monotonic() < retry_s and not is_urgent:
                     continue
                 try:
                     records[name] = await self._secured(record, kept, coming)
@@ -178,8 +228,8 @@ class StreamHolds:
             await self.copies.keep_only({one for each in records.values() for one in (each.target, each.copy) if one})
 
     def _tell_retention(self) -> None:
-        """A disk that has no room for a copy must not fill up with steps instead."""
-        cramped = {name for name, (error, _) in self._failures.items() if isinstance(error, NoSpaceError)}
+        """A head that has no room for a copy must not fill up with steps instead, because training would stop."""
+        cramped = {name for name in self._records if self._replica.is_on_head and self._write_failure(name)}
         self._replica.rebuilds.catch_up.held = [
             HeldVersion(
                 each.target.order, each.target.manifest, each.copy.order if each.copy else None, name not in cramped
@@ -200,7 +250,7 @@ class StreamHolds:
             order = manifest.epoch, manifest.version
         if (target := await self._find(record, max(newest, order))) is None:
             return record
-        record = replace(record, target=target, copy=target)
+        record = replace(record, target=target, copy=target, engine_settings=self._declared(target))
         if self.copies.path(target):
             return record
         is_pending = target.order > order and any(step.target == target.manifest for step in replica.pending.steps)

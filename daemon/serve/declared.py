@@ -64,6 +64,15 @@ class DeclaredStarts:
         has_failed = self._wanted(declaration, fixed) == self._failed
         return f"the start failed: {self._cause}" if has_failed else ""
 
+    def covers(self, declaration: Declaration, fixed: Collection[str]) -> bool:
+        """Return whether the latest start has every declared setting, so that the engine need not confirm them."""
+        values = {name: each.default for name, each in self._spellings.items()} | self.added
+        return all(
+            name not in fixed and (own := values[name]) is not None and SETTINGS[name].accepts(value, own)
+            for name, value in declaration.settings.given().items()
+            if name in values
+        )
+
     def change(
         self, declaration: Declaration, fixed: Collection[str], actual: Mapping[str, Value], now_s: float
     ) -> str:

@@ -247,6 +247,7 @@ class EngineSupervisor:
         while True:
             declaration, actual = check.declaration(), check.actual if self._is_up else None
             check.note = declared.problem(declaration, self._fixed)
+            check.applied = declaration if declared.covers(declaration, self._fixed) else None
             if actual is not None and (flags := declared.change(declaration, self._fixed, actual, time.monotonic())):
                 why = f"the stream's engine settings need a restart with {flags}"
                 await self._updater.gate.take_down(why, self._updater.switch.drain_s)

@@ -63,7 +63,7 @@ class Declarer:
             more = f" and {len(names) - _NAMED_HOSTS} more" if len(names) > _NAMED_HOSTS else ""
             text = f"{_VERDICTS[verdict].format(', '.join(list(names)[:_NAMED_HOSTS]) + more)}: {note}"
             if verdict == "differs" and self.declaration and not self.declaration.binding:
-                text += f"; with {self.opt_in}, hosts take the trainer's settings or get no rollouts"
+                text += f"; with {self.opt_in}, hosts take the declared settings or get no rollouts"
             self.warn(text, (verdict, note))
         return status
 

@@ -221,7 +221,13 @@ class Patience:
         return next(filter(None, map(self.call, polls)), None)
 
     def wait_fleet(
-        self, stream: str, version: int | None, hosts: int | str, until: Until, timeout_s: float | None
+        self,
+        stream: str,
+        version: int | None,
+        hosts: int | str,
+        until: Until,
+        timeout_s: float | None,
+        between_polls: Callable[[], None] = lambda: None,
     ) -> BarrierResult:
         """Do `Client.wait_fleet`. An outage does not count towards the timeout."""
         poll = partial(self.client.wait_fleet, stream, hosts=hosts, until=until)
@@ -234,6 +240,7 @@ class Patience:
                 return self.call(partial(poll, version, timeout_s=poll_s))
             except BarrierTimeoutError as error:
                 timeout, version = error, error.context.get("version", version)
+            between_polls()
         raise timeout
 
     @property

@@ -420,7 +420,7 @@ class Publisher:
         """
         wanted = self.flush() if version is None else version
         with self._metrics.waiting():
-            result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s)
+            result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s, self._declarer.look)
             self._declarer.look()
         return result
 
@@ -799,6 +799,11 @@ class Publisher:
 def patience_of(publisher: Publisher) -> Patience:
     """Return how a publisher waits, for a hook's own calls."""
     return publisher._patience  # noqa: SLF001
+
+
+def metrics_of(publisher: Publisher) -> TrainerMetrics:
+    """Return the metrics for a hook. A user's subclass or stand-in may have no `metrics`, or its own."""
+    return getattr(publisher, "_metrics", None) or TrainerMetrics()
 
 
 def declarer_of(publisher: Publisher) -> Declarer:

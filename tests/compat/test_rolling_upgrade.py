@@ -107,7 +107,7 @@ def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
         hosts = [add(fleet, release, released_command(release)) for release in RELEASES]
         for host in hosts:
             host.start()
-        fleet.publish(next(steps), "qwen")
+        fleet.publish(next(steps), "qwen", "--engine-settings", "fp32_head=true")  # a field that they do not know
         for _ in range(4):
             result = fleet.publish(next(steps), "qwen")
             assert result["patch_bytes"] < result["full_bytes"] / 10

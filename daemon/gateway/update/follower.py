@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,11 +13,12 @@ from typing import Any, Final
 import msgspec
 
 from ...client.aio_client import AsyncClient
-from ...client.errors import LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
+from ...client.errors import ForbiddenError, LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
 from ...client.fleet import FleetTurns
 from ...client.schemas import Backlog, HoldRequest, NextDelta, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 from .doubt_tracker import DoubtTracker
+from .group_lease import FOR_LEADER
 from .startup_files import is_read_at_start
 
 LOOK_S: Final = 1.0
@@ -58,6 +60,8 @@ class Follower:
         self.doubts = DoubtTracker()
         self.holder = ""
         """The name under which the daemon stores this engine's hold."""
+        self.former_holder = ""
+        """The name that it had before a restart, until the engine's other hosts have dropped it."""
         self.initial_hold: int | None = None
         """The hold with which the gateway was started. It replaces a stored one only if it differs from the last."""
         self.hold: int | None = None
@@ -116,6 +120,8 @@ class Follower:
         """Ask the daemon now. Raises LocalError."""
         async with self._looking:
             status = await self._client.status(self.target.stream)
+            if self.status is None:
+                status = await self._inherit_hold(status)
             news = self.status is None or self.failure or _seen(status) != _seen(self.status)
             if news:
                 self.known = await self._client.versions(self.target.stream)
@@ -133,6 +139,21 @@ class Follower:
         self.hold = self.initial_hold = version
         self._changed()
 
+    async def _inherit_hold(self, status: StreamStatus) -> StreamStatus:
+        """Take over the hold of a stopped gateway with the same port, because a pod returns with another address."""
+        if any(each.name == self.holder for each in status.holds):
+            return status
+        for old in sorted(status.holds, key=lambda each: each.initial != self.initial_hold):
+            if _port(old.name) == _port(self.holder) and not old.name.startswith(FOR_LEADER):
+                request = HoldRequest(version=None, inherit=old.name)
+                with contextlib.suppress(ForbiddenError):  # a gateway that may only read is never held
+                    await self._client._hold(self.target.stream, self.holder, request)  # noqa: SLF001
+                status = await self._client.status(self.target.stream)
+                if any(each.name == self.holder for each in status.holds):
+                    self.former_holder = old.name
+                    break
+        return status
+
     def _read_hold(self, status: StreamStatus) -> None:
         stored = next((each for each in status.holds if each.name == self.holder), None)
         self.is_hold_stored = self.initial_hold == (stored and stored.initial)
@@ -145,7 +166,8 @@ class Follower:
             self.is_apart, self.ahead = True, None
             self.has_hold.set()
         if target := self.hold_target:
-            self.hold_target = self.find((target.epoch, target.version)) or target
+            found = self.find((target.epoch, target.version)) or target
+            self.hold_target = msgspec.structs.replace(found, engine_settings=target.engine_settings)
             for versions in self.known, self.held:
                 if all(each.manifest != target.manifest for each in versions):
                     versions.append(target)
@@ -272,6 +294,10 @@ class Follower:
             return None
         progress = None if status.progress is None else msgspec.to_builtins(status.progress)
         return {"version": status.head.version, "state": str(status.state), "progress": progress}
+
+
+def _port(holder: str) -> list[str]:
+    return re.findall(r":([0-9]+)(?:_|$)", holder)
 
 
 def _seen(status: StreamStatus) -> tuple[object, ...]:

@@ -87,7 +87,7 @@ async def test_the_model_and_an_adapter_are_judged_apart(open_gateway, node, eng
 
 @simulated
 @pytest.mark.parametrize(("status", "at_first"), [(404, 200), (500, 503)])
-async def test_only_an_engine_that_cannot_tell_serves_unchecked(
+async def test_an_engine_whose_route_fails_serves_only_if_serve_has_applied_the_settings(
     open_gateway, node, engine, monkeypatch, status, at_first
 ):
     monkeypatch.setattr(engine_settings, "_BROKEN_S", 10.0)
@@ -95,12 +95,31 @@ async def test_only_an_engine_that_cannot_tell_serves_unchecked(
     await node.commit(1, engine_settings=BINDING)
     await (gateway := await open_gateway(engine)).at(1)
     assert (await ask(gateway)).status == at_first
-    await asyncio.sleep(20)
+    await asyncio.sleep(30)
+    if status == 500:
+        assert ((await ask(gateway)).status, report(node).refused_through) == (503, (1, 1))
+        gateway.updater.settings.applied = Declaration.decode(BINDING)
+        await asyncio.sleep(6)
     assert ((await ask(gateway)).status, report(node).verdict) == (200, "unchecked")
     if status == 500:
         engine.info_status = 200
         await asyncio.sleep(11)
         assert ((await ask(gateway)).status, report(node).verdict) == (503, "refused")
+
+
+@simulated
+async def test_a_lone_host_with_an_undeclared_flag_that_changes_results_is_reported(open_gateway, node, engine):
+    engine.processed = True
+    info = engine.info()
+    info["vllm_config"]["cache_config"]["cache_dtype"] = "fp8"
+    engine.info = lambda: info
+    await node.commit(1, engine_settings=BINDING)
+    await (gateway := await open_gateway(engine)).at(1)
+    await asyncio.sleep(6)
+    assert ((await ask(gateway)).status, report(node).verdict) == (200, "differs")
+    assert report(node).note == "the engine has --kv-cache-dtype fp8_e4m3, which the stream does not declare"
+    await node.commit(2, engine_settings=declaration_of({"kv_cache_dtype": "fp8"}).encode())
+    await gateway.until(lambda status: status.settings["qwen"].verdict == "match")
 
 
 @simulated
@@ -124,7 +143,7 @@ def test_real_answers_give_every_setting_with_its_effective_value(tmp_path):
     others = {"dtype": "float16", "max_model_len": 1025, "deep_gemm": False, "routed_experts": True, "rope_theta": 5.0}
     for actual in vllm_settings(vllm), sglang_settings(sglang, None):
         assert {name for name, each in SETTINGS.items() if each.on(actual.engine)} <= actual.beside(fitting).keys()
-        assert (actual.contradiction(fitting), actual.gap(fitting)) == ("", "")
+        assert (actual.contradiction(fitting), actual.gap(fitting), actual.surplus(fitting)) == ("", "", "")
         for name, value in others.items():
             assert SETTINGS[name].on(actual.engine).name in actual.contradiction(declaration_of({name: value}))
         decoded = ActualSettings.decode(actual.encode()).values

@@ -111,9 +111,9 @@ def a_member(root, head_home, head_config, place, name="member"):
     return home, config
 
 
-async def published(head, root, steps):
+async def published(head, root, steps, **options):
     directory = write_tree(root / "trainer" / str(steps), model(1, steps))
-    made = await head.publish(STREAM, directory)
+    made = await head.publish(STREAM, directory, **options)
     return made.slot.version
 
 
@@ -161,11 +161,11 @@ async def with_one_version(root, place, **storage):
     return (head_home, head_config), (member_home, member_config)
 
 
-async def publish_more(head, root, *steps):
+async def publish_more(head, root, *steps, **options):
     """Start the head again, publish, mirror, end."""
     async with Single(*head).running() as running:
         for step in steps:
-            await published(running, root, step)
+            await published(running, root, step, **options)
         await mirrored_up_to(running, running.driver.swarm.gossip.head(STREAM).version)
 
 
@@ -464,12 +464,14 @@ async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_
     """Else it would sign another version under a number that is taken."""
     head, _ = await with_one_version(root, place)
     shutil.copytree(head[0].root, root / "backup")
-    await publish_more(head, root, 1)
+    declared = '{"binding":true,"settings":{"fp32_head":true}}'
+    await publish_more(head, root, 1, engine_settings=declared)
     shutil.rmtree(head[0].root)
     shutil.copytree(root / "backup", head[0].root)
     async with Single(*head).running() as restored:
         assert whole(root, 1, await restored.committed(STREAM, 2))
         assert await published(restored, root, 2) == 3
+        assert restored.driver.view.engine_settings(STREAM) == declared
 
 
 async def test_a_head_that_knows_of_no_way_in_touches_nothing(root, place, monkeypatch):

@@ -73,6 +73,15 @@ def test_an_engine_restarts_only_if_that_helps_and_only_once(before, after, fixe
     assert starts.change(after, fixed, actual, 0) == ""
 
 
+def test_serve_vouches_only_for_the_settings_that_it_has_decided():
+    starts, declared = DeclaredStarts("vllm"), bound(**PROCESSED, fp32_head=False)
+    assert not starts.covers(declared, ())
+    starts.choose(declared, (), 0)
+    assert starts.covers(declared, ("dtype",))
+    assert not starts.covers(declared, ("fp32_head",))
+    assert not starts.covers(bound(dtype="float16"), ())
+
+
 def test_settings_are_blamed_only_if_the_engine_starts_without_them_and_are_retried_ever_more_rarely():
     starts, declared, now_s = DeclaredStarts("vllm"), bound(**PROCESSED), 0
     for settings in (PROCESSED, {}):

@@ -11,9 +11,10 @@ from click.testing import CliRunner
 from daemon.single import head_of, member_of, short_path
 from safetensors.numpy import save_file
 
-from patchswarm import Client, Declaration, EngineSettings, Publisher
+from patchswarm import BarrierTimeoutError, Client, Declaration, EngineSettings, Publisher
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.engine_settings import SETTINGS
+from patchswarm.daemon.client.schemas import HoldRequest
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.host_settings import VARIABLE, declare, is_declared
 
@@ -102,6 +103,33 @@ def test_a_hook_translates_engine_options_and_names_those_that_cannot_travel(cap
     del overrides["rope_scaling"]["beta_fast"]
     declare(publisher, None, {}, engine_kwargs=options)
     assert publisher.declaration.settings.given().items() >= {("rope_type", "yarn"), ("rope_factor", 4)}
+
+
+def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
+    def wait_fleet(*_, **__):
+        if "no rollouts go to a," not in caplog.text:
+            raise BarrierTimeoutError("1 of 2 hosts")
+        return "open"
+
+    gateway = SimpleNamespace(settings="refused", settings_note="--dtype", restarting=False)
+    fleet = SimpleNamespace(hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])])
+    publisher = offline(engine_settings={"dtype": "half"}, retry_s=60)
+    publisher.client.wait_fleet, publisher.client.fleet = wait_fleet, lambda _: fleet
+    assert publisher.wait_fleet(1, hosts=2, timeout_s=600) == "open"
+
+
+async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgotten_it(tmp_path, monkeypatch):
+    save_file(TENSORS, tmp_path / "model.safetensors")
+    first, later = (Declaration(EngineSettings(max_model_len=each), binding=True).encode() for each in (1, 2))
+    with short_path() as root:
+        async with head_of(root) as head, member_of(head, root) as host:
+            await head.publish("s", tmp_path, engine_settings=first)
+            await host.committed("s", 1)
+            holds = host.node.service.holds["s"]
+            for _ in range(2):
+                await holds.put("eval", HoldRequest(version=1))
+                monkeypatch.setattr(type(host.driver.view), "engine_settings", lambda *_: later)
+                assert holds.describe()[0].target.engine_settings == first
 
 
 def test_a_trainer_hears_of_each_finding_once_whenever_its_host_joins(caplog):

@@ -34,7 +34,7 @@ _SETTLE_S: Final = 3.0
 _READ_S: Final = 30.0
 """How long a request waits for a reading. vLLM's first answer takes seconds."""
 _BROKEN_S: Final = 300.0
-"""An engine that answers only with errors for so long cannot tell. vLLM's route always fails without pip and uv."""
+"""After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
@@ -49,6 +49,8 @@ class SettingsCheck:
     def __init__(self, context: UpdateContext) -> None:
         self.note = ""
         """Why a supervisor runs the engine without the declared settings."""
+        self.applied: Declaration | None = None
+        """The declaration of which a supervisor has given the engine every setting."""
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._found = ActualSettings(context.engine.name)
         self._is_fresh = False
@@ -80,6 +82,8 @@ class SettingsCheck:
 
     def _verdict(self, stream: str, declaration: Declaration) -> tuple[str, str]:
         """Return the verdict on the last reading, and its reason."""
+        if self._found.is_unreadable and declaration.binding and declaration != self.applied:
+            return "refused", self._found.gap(declaration)
         last = self._verdicts.get(stream)
         if last and last[0] is declaration and last[1] is self._found:
             return last[2]
@@ -87,6 +91,8 @@ class SettingsCheck:
             verdict = "", ""
         elif why := self._found.contradiction(declaration):
             verdict = "refused" if declaration.binding else "differs", why
+        elif why := self._found.surplus(declaration):
+            verdict = "differs", "; ".join(filter(None, [why, self._found.gap(declaration)]))
         else:
             why = self._found.gap(declaration)
             verdict = "unchecked" if why else "match", why
@@ -162,9 +168,8 @@ class SettingsCheck:
                 self._failure = error.args[0]
                 if not isinstance(error, EngineRefusedError):
                     failing_since_s = time.monotonic()
-            # An engine that has told its settings once can do so.
-            if time.monotonic() > failing_since_s + _BROKEN_S and not self._found.values:
-                self._record(ActualSettings(engine.name, hint=self._failure))
+            if time.monotonic() > failing_since_s + _BROKEN_S:
+                self._record(ActualSettings(engine.name, hint=self._failure, is_unreadable=True))
             self._gate.changed()
             await asyncio.sleep(_BROKEN_S if self._is_fresh else doubled(self._context.watch_s, failures, _MAX_RETRY_S))
             failures += 1

@@ -22,7 +22,12 @@ def test_a_stream_tells_its_state_and_current_version(api):
     status = api.ask("GET", "/v1/streams/qwen").json()
     assert status["state"] == "current"
     assert status["proven"] is False
-    assert status["head"] == {"epoch": 1, "version": 1, "manifest": status["current"]["manifest"], "engine_settings": ""}
+    assert status["head"] == {
+        "epoch": 1,
+        "version": 1,
+        "manifest": status["current"]["manifest"],
+        "engine_settings": "",
+    }
 
 
 @pytest.mark.parametrize("path", ["", "/version", "/versions", "/versions/1/files", "/versions/1/tensors/x"])
