@@ -20,7 +20,7 @@ from ..client.errors import VersionNotReadyError
 from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.metrics import TrainerMetrics
-from ..trainer.publisher import Publisher, patience_of
+from ..trainer.publisher import Publisher, metrics_of, patience_of
 from .completion import Completer
 from .endpoint import Endpoint
 from .engines import VllmResponse
@@ -196,13 +196,13 @@ class PublishingSetup:
             version = publisher.publish_model(model, label=label, **self._format)
         setattr(trainer.strategy, ATTRIBUTE, version)
         log.version = version
-        with publisher.metrics.waiting():
+        with metrics_of(publisher).waiting():
             collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
 
     def _publish(self, pairs: Iterator[tuple[str, Any]], label: str) -> int:
         if self._format["quantize_like"] is None:
             return self._publisher.publish(pairs, label=label, **self._format)
-        with self._publisher.metrics.publishing():
+        with metrics_of(self._publisher).publishing():
             tensors = {name: tensor.to("cpu", copy=True) for name, tensor in pairs}  # a quantizer needs all at once
             return self._publisher.publish(tensors, label=label, **self._format)
 
@@ -240,7 +240,7 @@ class _StepLog:
 
     @classmethod
     def installed(cls) -> _StepLog:
-        """Return this process's log. Every rank must make this call, because they then exchange their values."""
+        """Return this process's log. Once it has a `version`, all ranks exchange their values at each step."""
         kind: Any = getattr(sys.modules.get(_ACTOR), "ActorPPOTrainer", None)
         log: _StepLog = getattr(kind, "patchswarm_log", None) or cls()
         if hasattr(kind, "ppo_train") and not hasattr(kind, "patchswarm_log"):
@@ -254,11 +254,14 @@ class _StepLog:
 
     def report(self, publisher: Publisher) -> None:
         """Log the values of this rank's publisher."""
-        self.metrics = publisher.metrics
+        self.metrics = metrics_of(publisher)
         self.metrics.watch()
 
     def _collect(self, trainer: Any) -> dict[str, float]:
-        own, total, settings = self.metrics or TrainerMetrics(), TrainerMetrics(), trainer.strategy.args.ds
+        own = self.metrics or TrainerMetrics()
+        if self.version is None:  # only saves are published, by rank 0, so the job may have no link between ranks
+            return own.collect()
+        total, settings = TrainerMetrics(), trainer.strategy.args.ds
         versions = [int(each.info.pop(SAMPLE_VERSION, -1)) for each in trainer.replay_buffer.items]
         if global_rank() % (settings.ring_attn_size * settings.tensor_parallel_size) == 0:  # the others have copies
             own.add_samples((each for each in versions if each >= 0), self.version)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from ...protocol.dtypes import TORCH
 from ..client.engine_settings import Declaration
 from ..client.schemas import PublishResult
+from ..trainer.collective import from_all_ranks
 from ..trainer.export.precision import HALVES, is_auto, main_dtype, tensors_in
-from ..trainer.publisher import Publisher, declarer_of
+from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
 from ..trainer.retry import first_number
 from .settings import global_rank, publisher_for
 
@@ -20,7 +21,10 @@ Report = tuple[range, dict[str, float]]
 
 
 class RankPublisher:
-    """A rank's publisher and its `options` for `publish_model`. `base` is the checkpoint that the job began with."""
+    """A rank's publisher and its `options` for `publish_model`. `base` is the checkpoint that the job began with.
+
+    Creating it is a collective call. The first rank that has a daemon measures, and warns of the hosts' settings.
+    """
 
     def __init__(
         self, publisher: Publisher, base: Path | None, options: Mapping[str, Any], declaration: Declaration, opt_in: str
@@ -28,9 +32,10 @@ class RankPublisher:
         self.publisher, self.options = publisher_for(publisher, awaits_copy=True), dict(options)
         declarer = declarer_of(publisher)
         declarer.declaration, declarer.opt_in = declaration, opt_in
-        self._is_first = global_rank() == 0
+        has_daemon = from_all_ranks(patience_of(publisher).expects_daemon())
+        self._is_first = global_rank() == has_daemon.index(max(has_daemon))
         if self._is_first:
-            publisher.metrics.watch()
+            metrics_of(publisher).watch()
         # The frameworks round their master weights once, to the engines' dtype.
         served = declaration.settings.dtype
         if served and is_auto(options.get("dtype", "auto")) and not options.get("quantize_like"):
@@ -43,8 +48,13 @@ class RankPublisher:
                     logging.getLogger("patchswarm").warning(message, TORCH[stored], served, opt_in)
 
     def report(self) -> Report:
-        """Return what the driver needs after a publish. Only rank 0 has metrics."""
-        return numbers_of(self.publisher.last), self.publisher.metrics.collect() if self._is_first else {}
+        """Return what the driver needs after a publish. Only one rank has metrics."""
+        return numbers_of(self.publisher.last), metrics_of(self.publisher).collect() if self._is_first else {}
+
+
+def combined(reports: Sequence[Report]) -> Report:
+    """Return the job's report, from those of all ranks."""
+    return reports[0][0], next((metrics for _, metrics in reports if metrics), {})
 
 
 def numbers_of(result: PublishResult | None) -> range:

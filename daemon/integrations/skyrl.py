@@ -26,12 +26,12 @@ from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy
 from ..trainer.metrics import TrainerMetrics
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, metrics_of
 from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
 from .host_settings import Choice, declare
-from .rank_publisher import RankPublisher, Report
+from .rank_publisher import RankPublisher, Report, combined
 from .releases import warn_if_untested
 from .settings import settings_of
 
@@ -154,7 +154,7 @@ def _build_models(
     async def publish() -> int:
         arguments = stream, options, client.declaration, trainer.global_step
         calls = trainer.policy_model.async_run_ray_method("pass_through", "publish_to_fleet", *arguments)
-        (numbers, measured), *_ = await asyncio.gather(*calls)
+        numbers, measured = combined(await asyncio.gather(*calls))
         trainer.all_metrics.update(measured | metrics.collect())
         client.repeated.update(numbers[:-1])
         return int(numbers[-1])
@@ -182,9 +182,9 @@ def _record_lag(trainer: Any, client: FleetClient, metrics: TrainerMetrics) -> N
                 groups.setdefault(each.instance_id, {})[each.repetition_id] = oldest.get(each.to_string(), of_batch)
         return output
 
-    def convert_and_count(generator_output: Any, uids: list[str]) -> Any:
+    def convert_and_count(generator_output: Any, uids: list[str], *args: Any, **kwargs: Any) -> Any:
         metrics.add_samples([each for uid in uids for each in groups.pop(uid, {}).values()], client.weight_version)
-        return convert(generator_output, uids)
+        return convert(generator_output, uids, *args, **kwargs)
 
     trainer.generator.generate, trainer.convert_to_training_input = generate_and_note, convert_and_count
 
@@ -210,7 +210,7 @@ class PublishingWorker:
                 else _described_truly(worker.model.model),
             )
         rank, model = self._patchswarm
-        with rank.publisher.metrics.publishing():
+        with metrics_of(rank.publisher).publishing():
             if is_megatron:  # MXFP8 parameters need the optimizer's help before they are gathered
                 module = importlib.import_module("skyrl.backends.skyrl_train.workers.megatron.param_sync")
                 module.sync_params_for_export(worker.actor_module, worker.optimizer)

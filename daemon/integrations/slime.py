@@ -67,7 +67,8 @@ def publish_from_shards(args: Any) -> None:
     def publish(shards: Mapping[str, Any], number: int) -> PublishResult:
         log = step_log()
         publisher = log.publisher
-        is_first, previous = publisher.last is None and global_rank() == 0, None
+        # A new updater in the same process counts from 1 again.
+        is_first, previous = (log.number is None or number <= log.number) and global_rank() == 0, None
         version = publisher.publish_model(shards, label=folder_name(number))
         log.published(number)
         if is_first and version > 1:  # not before the publish, where the other ranks would time out in an outage
@@ -95,6 +96,8 @@ def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any])
     settings = settings_of(args)
     protect_engines(args, rollout_engines)
     publisher, folder = log.publisher, Path(version_dir)
+    if (publisher.stream, publisher.client.socket) != (settings.stream, settings.client().socket):
+        publisher = _publisher(args)  # the user's own hook publishes to several streams, and only the first is logged
     previous = _latest_number(settings)
     if number_of(folder.name) is None and not files_below(folder):
         base = str(args.hf_checkpoint)
@@ -137,15 +140,19 @@ def _framework_of(args: Any) -> Framework:
 
 def _publisher(args: Any, side_files: Path | None = None) -> Publisher:
     """Return a publisher that declares the settings with which the framework would start its own SGLang."""
-    settings, flags = settings_of(args), vars(args)
+
+    def given(name: str) -> Any:
+        return getattr(args, name, None)
+
+    settings = settings_of(args)
     publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=side_files)
-    options = {name: flags.get(f"sglang_{name}") for name in _HOSTS_SETTINGS}
+    options = {name: given(f"sglang_{name}") for name in _HOSTS_SETTINGS}
     for each in filter(None, (row.sglang for row in SETTINGS.values())):
-        options[each.keyword] = os.environ.get(each.name) if each.is_variable else flags.get(f"sglang_{each.keyword}")
-    options.update(option for flag, option in _IMPLIED.items() if flags.get(flag))
+        options[each.keyword] = os.environ.get(each.name) if each.is_variable else given(f"sglang_{each.keyword}")
+    options.update(option for flag, option in _IMPLIED.items() if given(flag))
     declare(
         publisher,
-        flags.get("patchswarm_engine_settings"),
+        given("patchswarm_engine_settings"),
         {"logprobs_mode": "processed_logprobs", "matmul_fallback": options["enable_deterministic_inference"] or None},
         engine="sglang",
         engine_kwargs=options,

@@ -29,7 +29,7 @@ class StepLog:
 
     def __init__(self, make_publisher: Callable[[], Publisher]) -> None:
         self._make_publisher = make_publisher
-        self._number: int | None = None
+        self.number: int | None = None
         self._values: dict[str, float] = {}
         self._publishing, self._waiting = contextlib.ExitStack(), contextlib.ExitStack()
 
@@ -52,7 +52,7 @@ class StepLog:
 
     def published(self, number: int | None) -> None:
         """Note the trainer's number for the new weights, which samples name. The rest of the update is waiting."""
-        self._number = number
+        self.number = number
         self._publishing.close()
 
     def _attach(self, actor: Any) -> None:
@@ -81,14 +81,14 @@ class StepLog:
     def _on_batch(self, process: Callable[..., Any], *given: Any, **named: Any) -> Any:
         for boxes in given:
             if isinstance(boxes, list) and boxes:
-                self.publisher.metrics.add_samples(getattr(boxes[0], _VERSIONS, ()), self._number)
+                self.publisher.metrics.add_samples(getattr(boxes[0], _VERSIONS, ()), self.number)
         return process(*given, **named)
 
     def _before_step(
         self, log: Callable[..., Any], rollout_id: int, args: Any, data: Any, *more: Any, **named: Any
     ) -> Any:
         if global_rank() == 0:
-            self.publisher.metrics.add_samples(map(_oldest, data.get("weight_versions", ())), self._number)
+            self.publisher.metrics.add_samples(map(_oldest, data.get("weight_versions", ())), self.number)
             self._values = self.publisher.metrics.collect()
             if world_size() > 1:
                 with contextlib.suppress(RuntimeError):

@@ -31,6 +31,7 @@ from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutpu
 
 from ...errors import BadInputError
 from ..endpoint import Endpoint
+from ..rank_publisher import combined
 from . import actor
 from .generator import Generator, Policy
 from .ledger import Ledger
@@ -133,7 +134,7 @@ class FleetReplica(RolloutReplica):
         trainer = None if blocks else ray.get_runtime_context().current_actor
         background = None if blocks else functools.partial(_finish, self.ledger, trainer, step)
         call = actor.publish, self.options, step, background, self.setup.declaration
-        (numbers, metrics), *_ = await asyncio.gather(*(worker.__ray_call__.remote(*call) for worker in workers))
+        numbers, metrics = combined(await asyncio.gather(*(worker.__ray_call__.remote(*call) for worker in workers)))
         unlogged().merge(metrics)
         if blocks:
             await self.ledger.record.remote(step, numbers[-1], numbers)
@@ -141,7 +142,7 @@ class FleetReplica(RolloutReplica):
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
             generator = Generator(self.options, self.setup.policy([self.replica_rank]), _RemoteLedger(self.ledger))
             await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
-        return dict(metrics)
+        return metrics
 
 
 class FleetAdapter(BaseRollout):

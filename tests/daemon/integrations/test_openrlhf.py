@@ -41,6 +41,17 @@ def test_every_save_is_published(head, tmp_path):
     assert strategy.patchswarm_version == 2
 
 
+def test_a_save_is_logged_without_the_other_ranks_or_the_trainers_internals(head, tmp_path, monkeypatch):
+    class Trainer:
+        def ppo_train(self):
+            return {"own": 1}
+
+    monkeypatch.setitem(sys.modules, "openrlhf.trainer.ray.ppo_actor", SimpleNamespace(ActorPPOTrainer=Trainer))
+    publish_saves(Strategy()).save_model(model(layers=1, width=16), None, tmp_path / "x")
+    monkeypatch.delattr("patchswarm.daemon.trainer.collective.from_all_ranks")
+    assert Trainer().ppo_train().items() >= {("own", 1), ("patchswarm/version", 1)}
+
+
 def test_other_ranks_save_and_do_not_publish(head, tmp_path):
     strategy = publish_saves(Strategy(rank=1), "qwen")
     strategy.save_model({}, None, str(tmp_path / "x"))

@@ -14,7 +14,7 @@ from support.slime_fleet import Host, Trainer
 from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.integrations import slime_log
+from patchswarm.daemon.integrations import slime, slime_log
 from patchswarm.daemon.trainer import metrics
 from patchswarm.daemon.trainer.errors import StagingError
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
@@ -156,6 +156,30 @@ def test_full_folders_are_published_as_they_are(hook, head, run, tmp_path):
     hook(run.args, str(folder), [])
     assert head.labels() == ["weight_v000005"]
     assert files_of(head.path()) == files_of(folder)
+
+
+def test_a_full_folder_needs_no_arguments(hook, head, run, tmp_path):
+    assert hook(None, str(write(tmp_path / "weight_v000005", run.tensors)), []) == 1
+
+
+def test_each_call_publishes_to_the_stream_that_its_arguments_name(hook, head, run, actor, monkeypatch):
+    streams = []
+    monkeypatch.setattr(slime, "_latest_number", lambda _: None)
+    monkeypatch.setattr(slime.Publisher, "publish", lambda self, *_, **__: streams.append(self.stream))
+    for name in ("qwen", "teacher", "qwen"):
+        hook(Namespace(patchswarm_stream=name), str(run.base), [])
+    assert streams == ["qwen", "teacher", "qwen"]
+
+
+def test_a_new_updater_in_the_same_process_announces_its_restart(head, run, monkeypatch):
+    made, announced = [], []
+    monkeypatch.setattr(slime, "install", lambda _framework, _args, publish: made.append(publish))
+    monkeypatch.setattr(slime, "_announce_restart", lambda _, version: announced.append(version))
+    monkeypatch.setattr(slime.Publisher, "publish_model", slime.Publisher.publish)
+    slime.publish_from_shards(run.args)
+    for number in (1, 2, 1, 2):
+        made[0](run.base, number)
+    assert announced == [3]
 
 
 def test_an_adapter_folder_is_published_under_its_name(hook, head, run, tmp_path, random):
