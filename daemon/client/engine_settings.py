@@ -343,6 +343,7 @@ def parse(text: str) -> dict[str, Any]:
 
 def confirmed(result: PublishResult, declared: str | None) -> PublishResult:
     """Return the result, with a warning unless the version carries the encoded declaration."""
-    if declared in {None, result.engine_settings} or _NOT_CARRIED in result.warnings:
+    if declared in {None, result.engine_settings} or any(each.startswith(_NOT_CARRIED) for each in result.warnings):
         return result
-    return msgspec.structs.replace(result, warnings=[*result.warnings, _NOT_CARRIED])
+    warning = f"{_NOT_CARRIED}, for {Declaration.decode(declared or '').settings.given()}"
+    return msgspec.structs.replace(result, warnings=[*result.warnings, warning])

@@ -18,3 +18,4 @@ def test_a_released_head_publishes_without_the_declaration(root, caplog):
         tensors = {"w": np.ones(8, np.float32)}
         assert (publisher.publish(tensors), publisher.publish_async(tensors).result()) == (1, 2)
     assert caplog.text.count("the engine settings were not declared") == 1
+    assert "fp32_head" in caplog.text
