@@ -16,11 +16,12 @@ from typing import Any
 from ..errors import BadInputError, DaemonError
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
-from ..trainer.publisher import Publisher, patience_of
+from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
 from .host_settings import Choice, declare
 from .releases import warn_if_untested
 from .settings import publisher_for
-from .trl_logging import log_metrics_of, on_head
+from .trl_logging import calling_handler, log_metrics_of, on_head
+from .trl_requirements import ignored_defaults
 from .trl_rollout import FleetRollout, RolloutError
 
 __all__ = ["FleetRollout", "PatchswarmCallback", "RolloutError"]
@@ -110,14 +111,15 @@ class PatchswarmCallback:
         return self._publisher
 
     def on_train_begin(
-        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **_: Any
+        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **more: Any
     ) -> Any:
         """Publish the weights that training starts from, and wait for the version."""
         if model is None:
             return control
-        if state.is_world_process_zero:
-            log_metrics_of(self.publisher)
         declare(self.publisher, self._engine_settings, self._settings_of(args) if self._settings_of else {})
+        if state.is_world_process_zero and control is not None:  # a loop without a Trainer has no control
+            log_metrics_of(self.publisher, more.get("handler") or calling_handler())
+            self._warn_of_defaults(args, model)
         self.publisher.use_base_of(model)
         saves = self._every_steps is None  # saved checkpoints are not held to the previous layout
         if saves and collective.world_size() > 1 and hasattr(model, "_fsdp_wrapped_module"):
@@ -178,6 +180,14 @@ class PatchswarmCallback:
             return _ignore
         raise AttributeError(name)
 
+    def _warn_of_defaults(self, args: Any, model: Any) -> None:
+        declared = self.publisher.declaration if self._settings_of else None
+        if declared and declared.settings.sampling_defaults == "engine" and (ignored := ignored_defaults(args, model)):
+            declarer_of(self.publisher).warn(
+                f"its engine settings ignore {', '.join(ignored)} in generation_config.json, unlike TRL's own server; "
+                'to sample as that does, pass engine_settings={"sampling_defaults": "model"}'
+            )
+
     def _publish_model(
         self, model: Any, tokenizer: Any, state: Any, *, blocking: bool, layout_change: bool = False
     ) -> None:
@@ -206,7 +216,7 @@ class PatchswarmCallback:
     def _on_head(self, state: Any, publish: Callable[[], int | None]) -> None:
         """Let one rank on the head publish files. The others wait for it outside the training group."""
         if collective.world_size() > 1 or state.is_world_process_zero:
-            with self.publisher.metrics.publishing():
+            with metrics_of(self.publisher).publishing():
                 version = on_head(self.publisher, publish)
             if version is not None:
                 self.version = version

@@ -23,7 +23,7 @@ from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import patience_of
+from ..trainer.publisher import metrics_of, patience_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced
@@ -205,7 +205,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         """Log as TRL does, with the lag of the samples that it has taken since the last call."""
         if self.model.training and self.accelerator.is_main_process:
             lags, version = self._metrics["train"].get("sample/staleness_mean", ()), self.model_version
-            self.publisher.metrics.add_samples([version - int(lag) for lag in lags], version)
+            metrics_of(self.publisher).add_samples([version - int(lag) for lag in lags], version)
         super().log(*args, **kwargs)
 
     def _init_lora_sync(self, model: Any) -> bool:
@@ -224,7 +224,9 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
             elif pending := self._publish._pending:  # noqa: SLF001
                 pending.add_done_callback(self._on_published)
         else:
-            self._publish.on_train_begin(*event, model=self.model, processing_class=self.processing_class)
+            self._publish.on_train_begin(
+                *event, model=self.model, processing_class=self.processing_class, handler=self.callback_handler
+            )
             collective.on_rank_zero(self._begin)
             self._has_published = True
         self._metrics["train"]["perf/weight_sync_s"].append(time.monotonic() - start_s)
@@ -245,7 +247,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._set_version(first)
         if declared := self.publisher.declaration:
             self._fleet.is_bound = declared.binding and declared.settings.logprobs_mode == "processed_logprobs"
-        with self.publisher.metrics.waiting():
+        with metrics_of(self.publisher).waiting():
             run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang
         # From now on, a request may need a version whose publish waits for the head.
         self._fleet.endpoint.timeout_s += patience_of(self.publisher).limit_s

@@ -164,10 +164,13 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
     def _generate(self, prompts: list[Any]) -> Any:
         if (published := self._publish._step) != self.state.global_step:  # noqa: SLF001 - such as in `evaluate`
             event = (self.args, self.state, self.control)
-            self._publish.on_train_begin(*event, model=self.model, processing_class=self.processing_class)
+            self._publish.on_train_begin(
+                *event, model=self.model, processing_class=self.processing_class, handler=self.callback_handler
+            )
             if published is None:
                 self._rollout._first_version = None  # noqa: SLF001
-        self._batch = self.vllm_generation.vllm_client.batch = self._rollout._begin(prompts, self)  # noqa: SLF001
+        self._batch = self._rollout._begin(prompts, self, self.args.max_completion_length)  # noqa: SLF001
+        self.vllm_generation.vllm_client.batch = self._batch
         result = super()._generate(prompts)
         self._batch.record_lag()
         return result

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 from ..trainer import collective
 from ..trainer.metrics import PREFIX
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, declarer_of, metrics_of
 from .settings import global_rank
 
 T = TypeVar("T")
@@ -24,31 +24,37 @@ class _Log:
 
     def __call__(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **more: Any) -> Any:
         if "loss" in logs:  # a training step's, not an evaluation's or the summary
-            metrics = self._publisher.metrics.collect()
+            metrics = metrics_of(self._publisher).collect()
             for each in (logs, *state.log_history[-1:]):
                 each.update(metrics)
         return self._on_log(args, state, control, logs, **more)
 
 
-def log_metrics_of(publisher: Publisher) -> None:
-    """Make the Trainer whose callback event is running log these metrics. Only its first publisher counts.
-
-    transformers gives a callback neither the trainer nor its CallbackHandler, so that is taken from the call stack.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_qualname != "CallbackHandler.call_event":
-        frame = frame.f_back
-    if frame is not None and not isinstance((handler := frame.f_locals["self"]).on_log, _Log):
-        publisher.metrics.watch()
+def log_metrics_of(publisher: Publisher, handler: Any) -> None:
+    """Make a Trainer's CallbackHandler log these metrics. Only its first publisher counts."""
+    if not hasattr(handler, "on_log"):
+        advice = "log publisher.metrics.collect() yourself"
+        declarer_of(publisher).warn(f"the logs get no {PREFIX} metrics, as no CallbackHandler was found: {advice}")
+    elif not isinstance(handler.on_log, _Log):
+        metrics_of(publisher).watch()
         handler.on_log = _Log(handler.on_log, publisher)
+
+
+def calling_handler() -> Any:
+    """Return the CallbackHandler whose event is running, or None. transformers does not give it to a callback."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "call_event":
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals.get("self")
 
 
 def on_head(publisher: Publisher, step: Callable[[], T]) -> T:
     """Do as `collective.on_head`, and pass that rank's figures to rank 0, which logs but may have no daemon."""
     is_other = collective.world_size() > 1 and global_rank() != 0
-    result, figures = collective.on_head(publisher, lambda: (step(), publisher.metrics.collect() if is_other else {}))
+    metrics = metrics_of(publisher)
+    result, figures = collective.on_head(publisher, lambda: (step(), metrics.collect() if is_other else {}))
     if figures and not is_other:
-        publisher.metrics.merge({name: value for name, value in figures.items() if name not in _OWN_TIMES})
+        metrics.merge({name: value for name, value in figures.items() if name not in _OWN_TIMES})
     return result
 
 
@@ -58,4 +64,4 @@ def add_samples(publisher: Publisher, versions: list[int], current: int) -> None
     if len(parts) > 1:
         collective.distributed().all_gather_object(parts, versions)
     if global_rank() == 0:
-        publisher.metrics.add_samples([version for part in parts for version in part], current)
+        metrics_of(publisher).add_samples([version for part in parts for version in part], current)

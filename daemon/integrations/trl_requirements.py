@@ -13,7 +13,7 @@ _VLLM_MAX_LOGPROBS: Final = 20
 
 def engine_settings_of(args: Any, *, sampling_mask: bool = False) -> dict[str, Any]:
     """Return the engine settings for a GRPOConfig or an AsyncGRPOConfig."""
-    given = vars(args).get
+    given = getattr(args, "__dict__", {}).get
     logprobs = args.num_sampler_logprobs if given("score_centering") else 0
     return {
         "logprobs_mode": "processed_logprobs",
@@ -25,6 +25,18 @@ def engine_settings_of(args: Any, *, sampling_mask: bool = False) -> dict[str, A
         "max_model_len": given("vllm_max_model_length"),
         "model_impl": "transformers" if given("vllm_model_impl") == "transformers" else None,
     }
+
+
+def ignored_defaults(args: Any, model: Any) -> list[str]:
+    """Return the entries of generation_config.json that TRL's own server would apply, since TRL does not send them."""
+    sent = getattr(args, "generation_kwargs", None) or {}
+    names = [name for name in ("presence_penalty", "frequency_penalty") if name not in sent]
+    if hasattr(args, "max_staleness") and args.min_p is None:  # only the async trainer leaves it out
+        names.append("min_p")
+    if sent.get("max_tokens", getattr(args, "max_completion_length", None)) is None:
+        names.append("max_new_tokens")
+    config = getattr(model, "generation_config", None)
+    return [f"{name}={value}" for name in names if (value := getattr(config, name, None))]
 
 
 def check_candidates(choice: Mapping[str, Any], gateway: str) -> None:

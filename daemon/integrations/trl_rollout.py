@@ -18,7 +18,7 @@ import msgspec
 
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import Publisher
+from ..trainer.publisher import Publisher, metrics_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .patching import replaced
 from .settings import global_rank
@@ -72,6 +72,8 @@ class Batch:
     concurrency: int
     low: int
     high: int
+    room: int | None
+    """How many tokens may follow an episode's prompt."""
     completions: list[Any] = field(default_factory=list)
     """Each episode's messages, which TRL's tool loop extends."""
     _episodes: list[_Episode] = field(default_factory=list)
@@ -112,7 +114,7 @@ class Batch:
     def _begin(self, prompt_ids: list[list[int]]) -> list[_Episode]:
         trainer = self.trainer
         group = getattr(trainer, "num_generations" if _is_training(trainer) else "num_generations_eval", 1)
-        room, has_tools = trainer.args.max_completion_length or math.inf, getattr(trainer, "tools", None)
+        room, has_tools = self.room or math.inf, getattr(trainer, "tools", None)
         self._episodes = [
             _Episode(len(ids) + room, uuid.uuid4().hex if has_tools else "", row % group)
             for row, ids in enumerate(prompt_ids, global_rank() * len(prompt_ids))  # a group can span ranks
@@ -217,12 +219,12 @@ class FleetRollout:
         has_tools = bool(getattr(trainer, "tools", None))
         if has_tools and not all(hasattr(type(trainer), name) for name in _TOOL_METHODS):
             raise BadInputError("FleetRollout does not know this trainer's tool loop", remedy="use TRL 1.21")
-        batch = self._begin(prompts, trainer)
+        batch = self._begin(prompts, trainer, _sampling(trainer)["max_tokens"])
         prompt_ids = _tokenize(prompts, trainer)
         completion_ids, logprobs = _complete(batch, prompt_ids)
         if not self._has_warned and global_rank() == 0:
             self._has_warned = True
-            _warn_of_loss(trainer.args)
+            _warn_of_loss(trainer)
         batch.wait_for_ranks()
         labels = batch.labels()
         if has_tools:
@@ -231,14 +233,14 @@ class FleetRollout:
             batch.record_lag()
         return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs, **labels}
 
-    def _begin(self, prompts: list[Any], trainer: Any) -> Batch:
+    def _begin(self, prompts: list[Any], trainer: Any, room: int | None) -> Batch:
         for prompt in prompts:
             _check_text(prompt)
         publisher, start_s = self._callback.publisher, time.monotonic()
-        with publisher.metrics.waiting():  # only the rank on the head knows the versions of saved checkpoints
+        with metrics_of(publisher).waiting():  # only the rank on the head knows the versions of saved checkpoints
             low, high = on_head(publisher, self._wait_for_hosts)
         self.waited_s = time.monotonic() - start_s
-        return Batch(trainer, publisher, self._endpoint, self._model, self._concurrency, low, high)
+        return Batch(trainer, publisher, self._endpoint, self._model, self._concurrency, low, high, room)
 
     def _wait_for_hosts(self) -> tuple[int, int]:
         """Return the accepted range of versions once enough hosts serve one of them."""
@@ -276,12 +278,17 @@ def _is_training(trainer: Any) -> bool:
     return not hasattr(trainer, "model") or bool(trainer.model.training)
 
 
-def _warn_of_loss(args: Any) -> None:
+def _warn_of_loss(trainer: Any) -> None:
     ignored = {
         "vllm_importance_sampling_correction": "applies no importance-sampling correction, logs no sampling/ metrics",
         "vllm_structured_outputs_regex": "ignores vllm_structured_outputs_regex",
     }
-    if effects := [effect for name, effect in ignored.items() if getattr(args, name, None)]:
+    effects = [effect for name, effect in ignored.items() if getattr(trainer.args, name, None)]
+    if getattr(trainer, "_is_vlm", False):
+        effects.append("may sample image tokens")
+    if getattr(trainer, "tools", None) and _sampling(trainer)["max_tokens"] != trainer.args.max_completion_length:
+        effects.append("applies max_tokens to all turns together")
+    if effects:
         logging.getLogger("patchswarm").warning(
             "with FleetRollout, GRPOTrainer %s, and so learns differently than with its own vLLM: "
             "replace GRPOTrainer by patchswarm.integrations.trl_grpo.FleetGRPOTrainer",
@@ -297,7 +304,7 @@ def _check_text(prompt: Any) -> None:
 
 
 def _tokenize(prompts: list[Any], trainer: Any) -> list[list[int]]:
-    if hasattr(trainer, "_tokenize_prompts"):
+    if prompts and hasattr(trainer, "_tokenize_prompts"):
         return [list(ids) for ids in trainer._tokenize_prompts(prompts)[0]]  # noqa: SLF001
     return [_tokenize_plainly(prompt, trainer) for prompt in prompts]
 
@@ -315,7 +322,6 @@ def _tokenize_plainly(prompt: Any, trainer: Any) -> list[int]:
 def _sampling(trainer: Any) -> dict[str, Any]:
     """Send every setting, so that the model's generation_config.json cannot change the sampled distribution."""
     args = trainer.args
-    suppressed = getattr(trainer, "generation_kwargs", {}).get("suppress_tokens")  # a processor's image tokens
     return {
         "max_tokens": args.max_completion_length,
         "temperature": args.temperature,
@@ -324,7 +330,6 @@ def _sampling(trainer: Any) -> dict[str, Any]:
         "min_p": args.min_p or 0.0,
         "repetition_penalty": args.repetition_penalty,
         "stop_token_ids": [each for each in getattr(trainer, "eos_token_ids", ()) if each is not None],
-        **({"logit_bias": dict.fromkeys(suppressed, -100)} if suppressed else {}),
         **(args.generation_kwargs or {}),
         "logprobs": 0,
         "return_token_ids": True,

@@ -123,6 +123,10 @@ def call_back(job, event, output_dir, step):
     return job.callback.version, job.publisher.last
 
 
+def metrics(job):
+    return job.publisher.metrics.collect()
+
+
 def die_while_swapping(job, rank, **options):
     dying = mock.patch.object(Link, "swap", side_effect=lambda *_: os.kill(os.getpid(), signal.SIGKILL))
     with dying if job.rank == rank else nullcontext():

@@ -185,6 +185,8 @@ def _is_readable(tensor: Any) -> bool:
     """Offloaded tensors have no values here, and a quantizer's subclass has its own rules."""
     if not isinstance(tensor, torch.Tensor) or type(local := _local(tensor)) is not torch.Tensor:
         return False
+    if any(each.is_partial() for each in getattr(tensor, "placements", ())):  # summing it is a collective call
+        return False
     is_dense = local.layout == torch.strided and not (local.is_meta or local.is_quantized)
     return is_dense and (not local.numel() or bool(local.untyped_storage().nbytes()))
 

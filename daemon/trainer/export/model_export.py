@@ -92,8 +92,8 @@ class ModelExporter:
     def _base_warnings(self, model: Any, adapter: str, state: Mapping[str, Any]) -> list[str]:
         from .base_changes import BaseChanges
 
-        self._base_changes = self._base_changes or BaseChanges(self.base())
         try:
+            self._base_changes = self._base_changes or BaseChanges(self.base())
             return self._base_changes.warnings(model, adapter, state)
         except Exception as error:  # the adapter needs none of the base's tensors, which may be of any kind
             problem = f"the base weights could not be checked for changes ({type(error).__name__}: {error})"

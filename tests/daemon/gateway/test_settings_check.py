@@ -82,6 +82,9 @@ async def test_the_model_and_an_adapter_are_judged_apart(open_gateway, node, eng
     for stream, model in ("qwen", "model"), ("poet", "poet"):
         answers = await ask(gateway, model), await gateway.ask(f"/health?stream={stream}")
         assert {each.status for each in answers} == {503 if stream == declaring else 200}
+        assert ("only the base stream" in gateway.updater.settings.report(stream).note) == (
+            stream == declaring == "poet"
+        )
     assert (await gateway.generate(text=["a", "b"], lora_path=[None, "poet"])).status == 503
 
 

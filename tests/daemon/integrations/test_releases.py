@@ -1,9 +1,11 @@
 """The line about an untested release, and the agreement of the table with the pins and the manual."""
 
+import contextlib
 import json
 import re
 import socket
 import subprocess
+import sys
 from argparse import Namespace
 from pathlib import Path
 
@@ -84,6 +86,18 @@ def test_the_line_comes_before_a_failing_import(install, head, load, caplog, hoo
         unused.bind(("127.0.0.1", 0))
         load(f"patchswarm.integrations.{hook}")(f"127.0.0.1:{unused.getsockname()[1]}" if "openrlhf" in hook else args)
     assert caplog.text.count("but this run uses 9.0") == 1
+
+
+@pytest.mark.parametrize(
+    "hook", ["trl.PatchswarmCallback", "trl_grpo.FleetGRPOTrainer", "trl_async.FleetAsyncGRPOTrainer"]
+)
+def test_trls_hooks_give_the_line(install, load, monkeypatch, caplog, hook):
+    monkeypatch.setattr(releases, "_untested", lambda *_: "9.0")
+    for name in ("trl", "patchswarm.daemon.integrations.trl_grpo", "patchswarm.daemon.integrations.trl_async"):
+        monkeypatch.setitem(sys.modules, name, None)
+    with contextlib.suppress(ImportError):
+        load(f"patchswarm.integrations.{hook}")()
+    assert caplog.messages == [f"patchswarm is tested with TRL {releases.TESTED['trl']}, but this run uses 9.0"]
 
 
 @pytest.mark.parametrize("package", releases.TESTED)

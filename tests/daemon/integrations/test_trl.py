@@ -101,7 +101,9 @@ def test_the_documented_recipe_builds_a_trainer(grpo, base):
     page = (Path(__file__).parents[3] / "docs" / "frameworks" / "trl.md").read_text()
     names, plain = {}, grpo(PatchswarmCallback("qwen"), 1)
     exec(re.search(r"```python\n(from trl.*?)```", page, re.DOTALL)[1], names)
-    trainer = names["make_trainer"](str(base), reward, plain.train_dataset, use_cpu=True, bf16=False)
+    trainer = names["make_trainer"](
+        str(base), reward, plain.train_dataset, output_dir=plain.args.output_dir, use_cpu=True, bf16=False
+    )
     assert (trainer.publisher.stream, trainer.use_vllm) == ("policy", True)
 
 
@@ -128,6 +130,13 @@ def test_any_trainer_gives_the_metrics_to_its_reporters_at_its_logging_steps(hea
 
 def begin(callback, model, *, first=True):
     callback.on_train_begin(None, SimpleNamespace(global_step=0, is_world_process_zero=first), None, model=model)
+
+
+def test_a_trainer_whose_logs_cannot_be_reached_is_told(head, base, caplog):
+    state = SimpleNamespace(global_step=0, is_world_process_zero=True)
+    PatchswarmCallback(every_steps=1).on_train_begin(None, state, SimpleNamespace(), model=load(base))
+    assert "the logs get no patchswarm/ metrics" in caplog.text
+    assert head.labels() == ["step 0"]
 
 
 def test_a_run_may_replace_a_streams_model_only_on_request(head, base):

@@ -220,6 +220,15 @@ def test_a_released_script_keeps_its_uncorrected_loss_and_is_told_once(head, ser
     assert (declared.binding, declared.settings.fp32_head) == (False, True)
 
 
+def test_max_tokens_limits_a_released_scripts_whole_episode(head, server, caplog):
+    server.calls_tools, config = True, {"max_completion_length": 200, "generation_kwargs": {"max_tokens": 70}}
+    released(trl.GRPOTrainer, server, config, [task.PROMPTS[1]] * 2).train()
+    lengths = {(len(each["prompt"]), each["max_tokens"]) for each in server.take()}
+    assert len(lengths) > 1
+    assert set(map(sum, lengths)) == {min(lengths)[0] + 70}
+    assert "all turns together" in caplog.text
+
+
 def test_a_released_script_needs_only_the_other_class(head, server, caplog):
     trainer = released(trl_grpo.FleetGRPOTrainer, server, {})
     assert_same(train(trainer), train_on_own_vllm(server, {})[0])
@@ -227,9 +236,12 @@ def test_a_released_script_needs_only_the_other_class(head, server, caplog):
     assert "FleetRollout" not in caplog.text
 
 
-def test_an_evaluation_outside_training_publishes_first_and_needs_the_candidates(head, server):
+def test_an_evaluation_outside_training_publishes_first_and_needs_the_candidates(head, server, caplog):
     trainer = grpo(trl_grpo.FleetGRPOTrainer, server, {"top_k": 9}, hosts=None)
+    vars(trainer.model.generation_config).update(do_sample=True, presence_penalty=1.5, min_p=0.1, max_new_tokens=3)
     assert trainer.evaluate()["eval_reward"] > 0
+    assert "ignore presence_penalty=1.5 in generation_config.json" in caplog.text  # TRL sends the other two
+    assert "CallbackHandler" not in caplog.text
     server.has_masks = False
     with pytest.raises(RolloutError, match="--return-sampling-mask"):
         trainer.evaluate()

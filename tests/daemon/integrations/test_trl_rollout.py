@@ -7,7 +7,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from patchswarm import TrainerMetrics
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
 from patchswarm.daemon.integrations.trl import FleetRollout, RolloutError
@@ -39,7 +38,6 @@ async def fleet(monkeypatch):
         return web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": state.served})
 
     publisher = SimpleNamespace(wait_fleet=lambda version, **_: state.waits.append(version), flush=lambda: state.latest)
-    publisher.metrics = TrainerMetrics()
     callback = SimpleNamespace(publisher=publisher)
     async with RawTestServer(complete) as server:
         state.rollout = lambda **options: FleetRollout(f"127.0.0.1:{server.port}/v1/", callback, **options)
@@ -52,6 +50,11 @@ async def test_completions_keep_their_order_through_retries(fleet):
     assert batch["completion_ids"] == [[98, 97], [98, 97], [99]]
     assert batch["weight_version"] == [5, 5, 5]
     assert fleet.requests == [("/v1/completions", "Bearer secret", {"min_version": 5, "max_version": 5})] * 5
+
+
+async def test_a_rank_may_have_no_prompts(fleet):
+    trainer = SimpleNamespace(**vars(TRAINER), _tokenize_prompts=lambda prompts: prompts[0])  # as TRL's begins
+    assert (await asyncio.to_thread(fleet.rollout(), [], trainer))["completion_ids"] == []
 
 
 async def test_an_aborted_completion_is_generated_again(fleet):

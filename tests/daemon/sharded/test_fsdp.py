@@ -232,6 +232,19 @@ def test_a_framework_that_gathers_by_itself_publishes_from_the_rank_on_the_head(
     assert four.run(jobs.publish_on_head, "iterated") == [(2, 1)] * 4
 
 
+def assert_logged(ranks, result):
+    """Rank 0 logs, although it is not on the head."""
+    logged = ranks.run(jobs.metrics)[0]
+    for name in ("version", "patch_bytes", "changed_fraction"):
+        assert logged[f"patchswarm/{name}"] == getattr(result, name)
+    assert logged["patchswarm/blocked_seconds"] > 0
+
+
+def test_a_sharded_publish_is_in_the_metrics(four):
+    four.run(jobs.start, "measured")
+    assert_logged(four, four.run(jobs.publish_async)[2])
+
+
 def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_gathered_start(cluster, four):
     four.run(jobs.start, "saves")
     output = cluster.folder()
@@ -243,6 +256,7 @@ def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_ga
     assert not results[0].warnings
     assert is_small(results[2])
     cluster.check(results[2], reference=output / "checkpoint-1")
+    assert_logged(four, results[2])
 
 
 def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluster, alone):

@@ -110,6 +110,7 @@ def test_a_slow_comparison_continues_in_later_publishes_and_then_reads_nothing(b
 
 def test_a_rank_compares_its_own_shards(base, warnings, caplog):
     from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import DTensor, Partial
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
     model = adapted(load(base))
@@ -120,6 +121,9 @@ def test_a_rank_compares_its_own_shards(base, warnings, caplog):
         assert not warnings(model)
         model.get_input_embeddings().weight.to_local()[-1, -1] += 0.01
         assert "embed_tokens" in warnings(model)
+        norm = model.get_base_model().model.norm
+        summand = DTensor.from_local(torch.ones(norm.weight.shape), norm.weight.device_mesh, [Partial()])
+        assert not base_changes._is_readable(summand)  # reading it would need the other ranks
     finally:
         torch.distributed.destroy_process_group()
     assert "rank 1: the base weights have changed" in caplog.text

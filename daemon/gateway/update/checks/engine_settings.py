@@ -90,6 +90,8 @@ class SettingsCheck:
         if declaration == Declaration():
             verdict = "", ""
         elif why := self._found.contradiction(declaration):
+            if declaration.binding and stream != self._state.model.name:
+                why = f"serve follows only the base stream's flags; {why}"  # first, because reports are cut short
             verdict = "refused" if declaration.binding else "differs", why
         elif why := self._found.surplus(declaration):
             verdict = "differs", "; ".join(filter(None, [why, self._found.gap(declaration)]))
