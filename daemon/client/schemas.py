@@ -242,6 +242,8 @@ class HoldRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Null releases the hold."""
     initial: _Number | None = None
     """The hold with which the gateway was started. The node only remembers it."""
+    inherit: str = ""
+    """Instead, take over the hold of this name as it is, unless its gateway still runs."""
 
 
 class HoldInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -222,6 +222,8 @@ class Bootstrap:
             async with replica.exclusive():
                 manifest = copier.manifest(copy.manifest)
                 if (manifest.epoch, manifest.version) > self._served():
+                    if replica.before_build:  # for a hold that was set meanwhile
+                        await replica.before_build(None)
                     replica.rebuilt(copy.manifest)
                     await replica.sync_metadata(copy.manifest)
                     slot = await finish(asyncio.to_thread(self._commit, manifest))

@@ -120,6 +120,10 @@ class FleetService:
         self._driver.set_engines(self._gateways.engines())
         self.routing.wake()
 
+    async def is_running(self, name: str) -> bool:
+        """Return whether a local gateway still runs, which takes a few seconds to tell."""
+        return await self._gateways.is_running(name)
+
     async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Register a local router, or remove it with None. Raises InvalidRequestError or UnavailableError."""
         if router is None:

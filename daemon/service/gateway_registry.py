@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 import msgspec
 
@@ -17,6 +19,9 @@ from ..client.fleet import Registration
 from ..config.units import parse_address
 from ..tunnel.dialer import LocalGateway
 from .fleet_views import shortened
+
+RETURN_S: Final = 3.0
+"""A running gateway registers within this time, also with a daemon that has just started."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +89,15 @@ class GatewayRegistry:
             {each.stream: each for each in registration.calls},
         )
         return {*before, *streams}
+
+    async def is_running(self, name: str) -> bool:
+        """Wait until a gateway registers again, or its registration has ended."""
+        before, until_s = self._live().get(name), self._clock() + RETURN_S
+        while (found := self._live().get(name)) or self._clock() < until_s:
+            if found and found is not before:
+                return True
+            await asyncio.sleep(RETURN_S / 30)
+        return False
 
     def of(self, stream: str) -> tuple[GatewayReport, ...]:
         """Return the gateways that follow a stream."""

@@ -342,7 +342,10 @@ class NodeService:
 
     async def hold(self, stream: str, name: str, request: HoldRequest) -> None:
         """Keep a version for an engine that is held at it."""
-        await self._holds(stream).put(name, request)
+        if not request.inherit:
+            await self._holds(stream).put(name, request)
+        elif not await self.hosts.is_running(request.inherit):
+            await self._holds(stream).rename(request.inherit, name)
 
     def _holds(self, stream: str) -> StreamHolds:
         return self.holds[self._replica(stream).stream]

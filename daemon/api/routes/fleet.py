@@ -61,6 +61,10 @@ class FleetBackend(Protocol):
         """Record how long the publish of (epoch, version) took on this node."""
         ...
 
+    async def is_running(self, name: str) -> bool:
+        """Return whether a local gateway still runs, which takes a few seconds to tell."""
+        ...
+
     def register(self, name: str, registration: Registration | None) -> None:
         """Register a local gateway, or remove it with None."""
         ...

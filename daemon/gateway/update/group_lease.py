@@ -41,6 +41,8 @@ from .links import Links
 PATH: Final = "/patchswarm/holds"
 SLOTS_PATH: Final = "/patchswarm/slots"
 KEEP_PATH: Final = "/patchswarm/kept"
+FOR_LEADER: Final = "~"
+"""Begins the name of a hold whose gateway runs on another host."""
 TTL_S: Final = 60.0
 HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
@@ -466,7 +468,7 @@ class HoldBook:
 
     async def keep(self, ask: Keep) -> None:
         """Store the engine's hold with this host's daemon. Raises LocalError."""
-        await self._client._hold(ask.stream, ask.name, HoldRequest(version=ask.version))  # noqa: SLF001
+        await self._client._hold(ask.stream, FOR_LEADER + ask.name, HoldRequest(version=ask.version))  # noqa: SLF001
 
     async def doubts(self, query: SlotQuery) -> list[Doubt]:
         """Return the doubts that this host's daemon lists. Raises LocalError."""

@@ -50,6 +50,8 @@ class HoldControl:
         self._updater, self._gate, self._group, self._tasks = updater, updater.gate, updater.context.group, tasks
         self._changes: dict[str, tuple[int | None, asyncio.Task[GatewayError | None]]] = {}
         """By stream, the last call's version and work, until a caller has heard how that ended."""
+        self._previous: dict[str, int | None] = {}
+        """By stream, the hold before the changes that no caller has seen the engine reach."""
         self._locks = {each.target.stream: asyncio.Lock() for each in updater.followers}
         for follower in updater.followers:
             tasks.create_task(self._keep_stored(follower))
@@ -68,17 +70,32 @@ class HoldControl:
         follower, until_s = self._follower(call.stream), time.monotonic() + call.wait_s
         if not self._updater.context.engine.loads:
             raise HoldRefusedError("this engine cannot be updated", remedy="start the gateway with --reload-path")
+        if follower.status and follower.hold != call.version:
+            if follower.hold is None or not self._delay(follower, None):
+                self._previous.pop(follower.target.stream, None)
+            self._previous.setdefault(follower.target.stream, follower.hold)
         if not await self._is_accepted(follower, call):
             return self._answer(follower, call.version, "the host is fetching or copying the version")
         latest = follower.current
         while follower.hold == call.version:
             why = self._delay(follower, latest)
             if why and follower.hold_target and (refusal := self._updater.refusal(follower)):
-                raise HoldRefusedError(refusal, remedy="move or release the hold")
+                raise await self._undo(follower, refusal)
+            if not why:
+                self._previous.pop(follower.target.stream, None)
             if not why or self._gate.stopping or time.monotonic() >= until_s:
                 return self._answer(follower, call.version, why)
             await self._gate.wait(until_s - time.monotonic())
         raise _superseded()
+
+    async def _undo(self, follower: Follower, refusal: str) -> HoldRefusedError:
+        """Return to the hold before one that the engine has refused, and say how that went."""
+        if (version := self._previous.get(follower.target.stream, follower.hold)) != follower.hold:
+            with contextlib.suppress(GatewayError):
+                await self._is_accepted(follower, HoldCall(version=version))
+                outcome = "is not held" if version is None else f"stays held at version {version}"
+                return HoldRefusedError(f"{refusal}; the engine {outcome}", remedy="")
+        return HoldRefusedError(refusal, remedy="move or release the hold")
 
     async def _is_accepted(self, follower: Follower, call: HoldCall) -> bool:
         """Begin or join a change, and return whether it has ended in time. Raises GatewayError if it has failed."""
@@ -114,6 +131,9 @@ class HoldControl:
         try:
             if version is not None:
                 await self._group.keep(stream, trial, version)
+            else:  # once the local record has gone, a gateway that is killed would not know to tell them
+                with contextlib.suppress(GroupNotReadyError):
+                    await self._group.keep(stream, follower.holder, None)
             await follower.store_hold(HoldRequest(version=version, initial=follower.initial_hold))
             with contextlib.suppress(GroupNotReadyError):  # `_keep_stored` tries again
                 await self._group.keep(stream, follower.holder, version)
@@ -133,6 +153,9 @@ class HoldControl:
                         await self._store(follower, follower.hold)
                     await self._group.keep(stream, follower.holder, follower.hold)
                     await self._group.keep(stream, f"{follower.holder}.next", None)
+                    if follower.former_holder:
+                        await self._group.keep(stream, follower.former_holder, None)
+                        follower.former_holder = ""
                     if follower.hold is None:
                         follower.has_hold.clear()
                 failure = ""

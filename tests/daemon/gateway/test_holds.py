@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 from unittest.mock import AsyncMock
 
 import pytest
@@ -13,11 +14,12 @@ from daemon.gateway.drivers.contract_engine import read_weights, write_weights
 from daemon.single import Single, head_of, member_of, until
 
 from daemon.gateway import host
-from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER
+from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.history import holds
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
+from patchswarm.daemon.service import gateway_registry
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.wire.manifest import StreamRecord
@@ -199,6 +201,62 @@ async def test_a_hold_outlasts_a_doubt_and_a_new_epoch_until_its_number_is_used_
         await fleet.head.publish(host.STREAM, root / "5", version=4)
         await fleet.gateway.until(lambda now: now.applied and now.applied.epoch == 2)
         fleet.assert_holds(5)
+
+
+async def test_without_room_a_hold_is_refused_or_the_files_wait_for_its_copy(root, vllm, monkeypatch):
+    async with fleet_of(root, vllm, "each_step") as fleet:
+        replica = fleet.member.node.replicas[host.STREAM]
+        await fleet.start()
+        await fleet.serving(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(replica.slots, "free_bytes", lambda: 100)
+            answer = await fleet.call(1)
+        assert (answer.status, b"room for a copy" in answer.body) == (409, True)
+        assert not fleet.member.node.service.status(host.STREAM).holds
+        await fleet.hold(1)
+        await fleet.commit(2)
+        with monkeypatch.context() as patch:
+            patch.setattr(holds.History, "copy", AsyncMock(side_effect=NoSpaceError("the disk is full")))
+            await fleet.publish(3, {"rms_norm_eps": 0.1, "step": 3})
+            await until(lambda: "held version 1" in str(replica.failures.last))
+            assert replica.current().version == 2
+        replica.schedule.wake()
+        await fleet.member.committed(host.STREAM, 3)
+        assert fleet.copies() == ["1-1"]
+        fleet.gateway.updater.switch.reports.clear()
+        fleet.lose_weights()
+        await fleet.serving(1)
+
+
+async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm):
+    async with fleet_of(root, vllm) as fleet:
+        await fleet.commit(2, 3, config={"rms_norm_eps": 0.2})
+        await fleet.start()
+        await fleet.serving(3)
+        for before in None, 2:
+            await fleet.hold(before, before or 3)
+            assert (await fleet.call(1)).status == 409
+            state = (await fleet.gateway.ask("/patchswarm/hold")).json()
+            assert (state["version"], state["serving"]) == (before, before or 3)
+
+
+async def test_a_gateway_with_a_new_address_takes_over_a_hold_unless_its_holder_runs(root, vllm, monkeypatch):
+    monkeypatch.setattr(gateway_registry, "RETURN_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        listen = free.getsockname()
+    async with fleet_of(root, vllm) as fleet:
+        service = fleet.member.node.service
+        await fleet.start(listen=listen, access=Access(advertise="127.0.0.2:80"))
+        await fleet.hold(1)
+        await fleet.commit(2)
+        await service.hold(host.STREAM, "127.0.0.4:80", holds.HoldRequest(version=None, inherit="127.0.0.2:80"))
+        assert [each.name for each in service.status(host.STREAM).holds] == ["127.0.0.2:80"]
+        await fleet.start(listen=listen, access=Access(advertise="127.0.0.3:80"))
+        status = await fleet.gateway.at(1)
+        assert (status.streams[0].hold, status.moves) == (1, [])
+        assert [each.name for each in service.status(host.STREAM).holds] == ["127.0.0.3:80"]
+        await fleet.start(listen=listen, access=Access(advertise="127.0.0.3:81"))
+        await fleet.serving(2)
 
 
 async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(root, sglang):

@@ -269,5 +269,10 @@ async def test_a_held_engine_starts_on_its_version_also_after_a_crash_and_for_an
             crash(serve)
             await serve.serving(1, starts=3)
             assert (starts(serve), await generated(serve)) == ([2, 1, 1], (1, 1))
+        url = serve.url.replace("127.0.0.1", "127.0.0.2")  # `serve` was killed, and returns with another address
+        async with cluster.serve("--hold", "2", "--gateway-listen", url.removeprefix("http://")) as serve:
+            serve.url = url
+            await serve.serving(1)
+            assert (starts(serve), await generated(serve)) == ([1], (1, 1))
             assert (await serve.ask("/patchswarm/hold", {"version": None, "wait_s": 100}))[1]["reached"]
             assert await generated(serve) == (3, 3)
