@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 import aiohttp
 import msgspec
 
+from ..client.actual_settings import ActualSettings
 from ..config.units import format_duration
 from ..errors import DaemonError, Exit
 from ..gateway.drivers.base import RANK_HEADER
@@ -34,6 +35,8 @@ _PROMPTS: Final = (
     'The server answered {"status": 404, "detail":',
 )
 _TOKENS: Final = 12
+_SEEDED: Final = {"temperature": 1, "top_k": 20, "seed": 0}
+"""Repeatable sampling for vLLM with --return-sampling-mask, which refuses greedy requests."""
 _CLIENTS: Final = 3
 _FAILURE_S: Final = 5.0
 """How long a failed update is watched. The gateway repeats one that had a passing cause after a second."""
@@ -66,6 +69,7 @@ class Host:
     ) -> None:
         self._process, self._session, self._log, self._timeout_s, self._show = process, session, log, timeout_s, show
         self._model, self._version = "", 0
+        self._sampling = {"temperature": 0}
         self.status = Status(ready=False, reasons=[], engine="")
         self.answered = 0
         """How many requests of `traffic` have ended well."""
@@ -75,6 +79,9 @@ class Host:
         try:
             await self.serving(version)
             self._model = (await self._ask("GET", "/v1/models"))["data"][0]["id"]
+            reports = self.status.settings.values()
+            if any(ActualSettings.decode(each.values).values.get("sampling_mask") for each in reports):
+                self._sampling = _SEEDED
             await self._generate(max(_PROMPTS, key=len), _CLIENTS * _TOKENS)
         except CheckFailedError as error:
             raise NoVerdictError(error.args[0]) from None
@@ -153,7 +160,7 @@ class Host:
 
     async def _generate(self, prompt: str, tokens: int, headers: dict[str, str] | None = None) -> Generation:
         version = self._version
-        body = {"model": self._model, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "logprobs": 1}
+        body = {"model": self._model, "prompt": prompt, "max_tokens": tokens, "logprobs": 1, **self._sampling}
         body |= {"ignore_eos": True, "cache_salt": uuid.uuid4().hex}  # a cached prefix would change the rounding
         answer = await self._ask("POST", "/v1/completions", body, headers)
         try:

@@ -28,7 +28,7 @@ def ailing(base):
     class Ailing(base):
         def __init__(self):
             super().__init__()
-            self.ills = SimpleNamespace(health=200, health_s=0.0, requests=200)
+            self.ills = SimpleNamespace(health=200, health_s=0.0, requests=200, needs_top_k=False)
             self.responsive = asyncio.Event()
             self.responsive.set()
             self.checks = 0
@@ -43,6 +43,8 @@ def ailing(base):
                     return web.Response(status=self.ills.health)
                 if request.path in {COMPLETE, "/generate"}:
                     status = 500 if "poison" in await request.text() else self.ills.requests
+                    if self.ills.needs_top_k and not all(map((await request.json()).get, ("top_k", "temperature"))):
+                        status = 500
                     if status != 200 and (await request.json()).get("stream"):
                         return web.Response(text='data: {"error": {"code": 500}}\n\n', content_type="text/event-stream")
                     if status != 200:
@@ -115,6 +117,12 @@ async def test_an_engine_that_fails_every_request_is_out_from_the_first_and_stil
     engine.ills.health = engine.ills.requests = 200
     await gateway.until(lambda status: status.ready)
     assert (await gateway.generate(COMPLETE)).json()["weight_version"] == "2"
+
+
+async def test_a_greedy_request_does_not_disable_an_engine_that_returns_sampling_masks(gateway, engine):
+    engine.ills.needs_top_k = engine.kind == "vllm"
+    assert (await gateway.generate(COMPLETE, temperature=0)).status == (500 if engine.ills.needs_top_k else 200)
+    assert (await gateway.generate(COMPLETE, temperature=1, top_k=20)).status == 200
 
 
 async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_if_it_is_busy(gateway, engine):

@@ -142,7 +142,7 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
         (run.judge.engine.url, 2, "too old to be held"),
         (run.judge.url, 0, "version 0"),
         (run.judge.url, -1, "version"),
-        (run.teacher.url, 9, "held at version 9, but is not there after 0 s"),
+        (run.teacher.url, 9, "held at version 9, but its engine has not followed after 0 s"),
     ):
         with pytest.raises(RolloutError, match=message):
             await run.hold(name, version, timeout_s=0)

@@ -131,7 +131,8 @@ class EngineHealth:
         if self._engine.name == "sglang":
             return "/generate", {"input_ids": [1], "sampling_params": {"max_new_tokens": 1}, "extra_key": key}
         if self._engine.name == "vllm":
-            return "/v1/completions", {"prompt": [1], "max_tokens": 1, "cache_salt": key}
+            # With --return-sampling-mask, vLLM answers 500 to a request that is greedy or has no top_k.
+            return "/v1/completions", {"prompt": [1], "max_tokens": 1, "temperature": 1, "top_k": 1, "cache_salt": key}
         body: dict[str, Any] = {"prompt": "1", "max_tokens": 1}
         with contextlib.suppress(LookupError, TypeError, EngineRefusedError):
             body["model"] = (await self._engine.call("GET", "/v1/models"))["data"][0]["id"]
