@@ -386,6 +386,10 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
     engine_settings: str = ""
     """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Ranks send each other results, and one of an earlier release must skip the fields that it does not know."""
+        return msgspec.convert, (msgspec.structs.asdict(self), type(self))
+
 
 class PublishLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One line of a publish's answer (application/x-ndjson): exactly one member; `result` or `problem` is the last."""
