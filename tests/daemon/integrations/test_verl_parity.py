@@ -19,11 +19,12 @@ import pytest
 if os.environ.get("PATCHSWARM_TEST_VERL") != "fsdp2":
     pytest.skip("needs verl: run scripts/test_verl", allow_module_level=True)
 
-import demo_rl.verl_cpu
+import demo_rl.verl_cpu  # noqa: F401 -- it adapts verl to a CPU
 import hydra
 import torch
 from aiohttp.test_utils import RawTestServer
 from cpu_cuda import placeholders
+from demo_rl import verl_tool
 from demo_rl.verl_run import chatml_tokenizer
 from omegaconf import OmegaConf
 from real_engines.models import write_model
@@ -32,7 +33,7 @@ from verl.checkpoint_engine.base import CheckpointEngineManager
 from verl.experimental.agent_loop.agent_loop import DictConfigWrap, ToolListWrap
 from verl.experimental.agent_loop.single_turn_agent_loop import SingleTurnAgentLoop
 from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
-from verl.tools.function_tool import load_function_tools_from_path
+from verl.tools.function_tool import FUNCTION_TOOL_REGISTRY
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.dataset import RLHFDataset
 from verl.utils.tracking import Tracking
@@ -225,7 +226,7 @@ async def test_an_aborted_turn_is_resumed_to_the_same_tokens_logprobs_and_expert
 @ENGINES
 @CLIENTS
 async def test_verls_agent_loops_build_the_same_trajectories(pair, engine, client):
-    tools = ToolListWrap(load_function_tools_from_path(str(Path(demo_rl.verl_cpu.__file__).with_name("verl_tool.py"))))
+    tools = ToolListWrap([FUNCTION_TOOL_REGISTRY[verl_tool.count_letters.__name__]])
     both = pair(engine, enable_rollout_routing_replay=True, response_length=90, multi_turn={"format": "always"})
 
     async def work(kind, client):
