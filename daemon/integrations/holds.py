@@ -84,8 +84,8 @@ async def change_hold(endpoint: Endpoint, request: HoldRequest, *, wait: bool) -
                 return result
             if time.monotonic() >= until_s:
                 state = "released" if result.version is None else f"held at version {result.version}"
-                problem = f"{result.host} is {state}, but its engine has not followed after {timeout_s:g} s: {result.reason}"
-                raise RolloutError(problem, remedy="repeat the call to wait longer")
+                problem = f"{result.host} is {state}, but its engine has not followed after {timeout_s:g} s"
+                raise RolloutError(f"{problem}: {result.reason}", remedy="repeat the call to wait longer")
             await asyncio.sleep(_PAUSE_S)
 
 
