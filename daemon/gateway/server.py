@@ -506,7 +506,12 @@ def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy
         reasons = now.health(request.query, routed)
         body: dict[str, object] = {"ready": not reasons, "reasons": reasons}
         if routed and len(now.streams) > 1:
-            body["adapter_streams"] = {each.stream: not each.reasons for each in now.streams if each.adapter}
+            # A router keeps a gateway that names its stream here. The model's declaration does not bind the adapters.
+            body["adapter_streams"] = {
+                each.stream: not each.reasons
+                for each in now.streams
+                if each.adapter or (each.stream == routed and each.settings_problem and each.hold is None)
+            }
         return web.json_response(body, status=503 if reasons else 200, headers=headers)
 
     async def own_status(_request: web.Request) -> web.StreamResponse:

@@ -290,7 +290,7 @@ class Placement:
     def _find_able(self, stream_crc: int) -> tuple[str, dict[int, Gateway]]:
         """Return a stream's name, and the gateways that may serve it by their servers' IDs."""
         up = {server: each for each in self._selector.gateways if (server := self._server(each))}
-        names = {name for each in up.values() for name in each.streams}
+        names = {name for each in up.values() for name in each.streams} | {self._stream}
         stream = next((each for each in names if zlib.crc32(each.encode()) == stream_crc), "")
         if stream == self._stream:
             return stream, {

@@ -219,7 +219,7 @@ class WorkerSelector:
         for key, gateway in self._gateways.items():
             stands_in = limit == math.inf and key in free and gateway.restarting and admits(gateway.id, None)
             gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
-            # If the router's stream is the model's, its trouble reaches the adapters, which run on those weights.
+            # The model's trouble reaches the adapters, so a gateway names its stream only if the settings are at fault.
             has_others = fleet.stream in gateway.streams and gateway.serves_any and key not in aside
             gateway.is_kept = not gateway.listed and has_others and admits(gateway.id, _NEWEST)
             gateway.was_listed |= gateway.listed and gateway.ready

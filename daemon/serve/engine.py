@@ -25,6 +25,7 @@ from ..gateway.drivers.base import EngineGoneError
 from ..gateway.update.loader import ForbiddenSetupError, PartlyLoadedError, VersionRefusedError
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
+from ..gateway.update.turns import POLL_S as TURN_POLL_S
 from ..gateway.version_policy import Applied
 from ..runtime.threads import finish, first
 from ..telemetry.phases import PhaseLog
@@ -242,17 +243,18 @@ class EngineSupervisor:
         return self._settings.command.declaring(added)
 
     async def _redeclared(self) -> _End:
-        """Return when the declared settings need a new engine. It waits for no turn, since its results are wrong."""
+        """Return when the declared settings need a new engine, and this one may stop."""
         check, declared = self._updater.settings, self._declared
         while True:
             declaration, actual = check.declaration(), check.actual if self._is_up else None
             check.note = declared.problem(declaration, self._fixed)
             check.applied = declaration if declared.covers(declaration, self._fixed) else None
-            if actual is not None and (flags := declared.change(declaration, self._fixed, actual, time.monotonic())):
+            flags = "" if actual is None else declared.change(declaration, self._fixed, actual, time.monotonic())
+            if self._is_up and await self._updater.may_restart_with(flags):
                 why = f"the stream's engine settings need a restart with {flags}"
                 await self._updater.gate.take_down(why, self._updater.switch.drain_s)
                 return _End(why, planned=True)
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(TURN_POLL_S if flags else _POLL_S)
 
     def _failure(self, lease: AsyncLease, end: _End) -> Failure:
         why = re.sub(r"^it\b", self._settings.command.kind, end.why)

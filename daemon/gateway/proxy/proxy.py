@@ -332,6 +332,9 @@ class Proxy:
         """Refuse a routed request that does not name the held version. Its router may not know of the hold yet."""
         state = self._gate.state
         own = state.streams.get(stream) or state.model
+        is_shared = len(state.streams) > 1 and request.headers.get(access.STREAM_HEADER) == stream
+        if is_shared and access.FLOOR_HEADER in request.headers and self._gate.refusal(stream):
+            request[access.ADAPTER_STREAM] = stream  # the gate's refusal, like a hold, concerns only this stream
         held = state.model if own.hold is None else own
         if held.hold is None or not request.headers.get(access.STREAM_HEADER):
             return

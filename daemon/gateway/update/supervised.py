@@ -97,6 +97,7 @@ class SupervisedUpdater(Updater):
                 why, checked_s = "the engine started on this version", time.monotonic() - began_s
                 self.switch.record(MoveInfo(held.stream, held.version, 0, 0.0, 0.0, 0.0, "start", why, checked_s))
             self.turns.restarts.started(identity(least or held).order, files.setup, time.monotonic())
+            self.turns.end_settings_restart()
             self.gate.dispatch(Diagnosed(Fault.DOWN))
 
     async def wait_outdated(self) -> str:
@@ -111,6 +112,18 @@ class SupervisedUpdater(Updater):
         _log.info("draining the engine", reason=why, requests=self.gate.active)
         await self.gate.take_down(why, self.switch.drain_s)
         return why
+
+    async def may_restart_with(self, flags: str) -> bool:
+        """Return whether to restart now for these declared flags, if any. Call this repeatedly while the engine runs.
+
+        An engine that still serves a stream takes its turn, and does not stop for settings that have failed before.
+        """
+        serves = any(each.applied and not self.gate.refusal(name) for name, each in self.state.streams.items())
+        self.settings.awaits_restart = bool(flags) and not (serves and self.settings.note)
+        if self.settings.awaits_restart:
+            return await self.turns.begin_settings_restart(flags, serves=serves)
+        self.turns.end_settings_restart()
+        return False
 
     @property
     def served(self) -> Applied | None:

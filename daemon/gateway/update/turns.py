@@ -26,7 +26,7 @@ from ....protocol.gossip.turns import (
     TurnLimits,
     TurnQueue,
 )
-from ....protocol.wire.manifest import Reload
+from ....protocol.wire.manifest import Phase, Reload
 from ...client.errors import LocalError, UnknownRouteError
 from ...client.fleet import FleetTurns, Turn
 from ...client.schemas import VersionInfo
@@ -49,6 +49,8 @@ class Turns:
         self._id = secrets.token_hex(8)
         self._delays = {"restart": "", "long reload": ""}
         self._queue: ReloadQueue | None = None
+        self._settings_queue: TurnQueue | None = None
+        """Set from when the declared settings need a restart until the next engine has started."""
         self._reload = Reload.SERVING
         self.configure(25, 3600.0)
 
@@ -76,6 +78,8 @@ class Turns:
         state = self.restarts.state(
             model.name, self._id, time.monotonic(), is_down=self._gate.restarting, is_suspended=is_suspended
         )
+        if self._settings_queue and state.phase is Phase.RUNNING:
+            state = msgspec.structs.replace(state, phase=Phase.RESTARTING if self._gate.restarting else Phase.WAITING)
         return Turn(**msgspec.structs.asdict(state) | {"reload": reload, "serves": serves})
 
     async def wait(self) -> None:
@@ -101,6 +105,22 @@ class Turns:
                 await (asyncio.sleep(POLL_S) if needed else self._gate.wait())
         finally:
             self._say("restart", "")
+
+    async def begin_settings_restart(self, flags: str, *, serves: bool) -> bool:
+        """Return whether a restart for declared settings may begin. An engine that `serves` needs its turn."""
+        if (queue := self._settings_queue) is None:
+            queue = self._settings_queue = TurnQueue(TurnLimits(self.percent, self._restart_s), time.monotonic())
+            _log.info("the stream's engine settings need a restart", flags=flags, takes_turn=serves)
+            self._gate.changed()
+        if not serves or self.percent >= 100 or self._state.model.hold is not None:
+            return True
+        return not self._delay(queue, await self._listed())
+
+    def end_settings_restart(self) -> None:
+        """Leave the queue, or free the engine's place."""
+        if self._settings_queue:
+            self._settings_queue = None
+            self._gate.changed()
 
     async def begin_reload(self, version: VersionInfo, share: float, drain_s: float) -> bool:
         """Return whether an update that reloads this share of the model may begin. If not, it joins the queue.

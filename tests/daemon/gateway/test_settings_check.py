@@ -2,17 +2,22 @@
 
 import asyncio
 import json
+from functools import partial
 
 import pytest
 from daemon.gateway.drivers.recorded import RecordedSglang, RecordedVllm, recorded
 from daemon.gateway.simulated import simulated
+from msgspec.structs import replace
 
 from patchswarm.daemon.client.actual_settings import COMPARED, ActualSettings
 from patchswarm.daemon.client.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
+from patchswarm.daemon.client.fleet import FleetTurns
 from patchswarm.daemon.gateway.core.events import Diagnosed
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.drivers.server_info import sglang_settings, vllm_settings
 from patchswarm.daemon.gateway.update.checks import engine_settings
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.protocol.wire.manifest import Phase
 
 PROCESSED = EngineSettings(logprobs_mode="processed_logprobs")
 BINDING, ADVISORY = (Declaration(PROCESSED, binding).encode() for binding in (True, False))
@@ -161,3 +166,33 @@ def test_what_an_engine_hides_or_overrides_is_named():
     info["vllm_config"]["model_config"] |= {"generation_config": "vllm", "override_generation_config": {"top_k": 2}}
     declared = declaration_of({"sampling_defaults": "engine"})
     assert "has --override-generation-config" in vllm_settings(info).contradiction(declared)
+
+
+@simulated
+@pytest.mark.parametrize(("declared", "adapters"), [(BINDING, {"poet": "poet"}), ("", {}), (BINDING, {})])
+async def test_an_engine_that_serves_restarts_for_settings_in_its_turn(open_gateway, node, engine, declared, adapters):
+    await node.commit(1, engine_settings=declared)
+    await node.commit(1, stream="poet")
+    updater = (await open_gateway(engine, adapters=adapters)).updater
+    await asyncio.sleep(5)
+    may_restart, is_idle = (
+        partial(SupervisedUpdater.may_restart_with, updater, "--flag"),
+        bool(declared and not adapters),
+    )
+    other = replace(updater.turn(), id="other", phase=Phase.RESTARTING, failed="another")
+
+    async def turns():
+        return FleetTurns(nodes={"ab": [other]}, lag_s=0.0)
+
+    updater.context.model.turns = turns
+    for _ in range(3):
+        assert await may_restart() == is_idle
+        await asyncio.sleep(3)
+    assert (updater.turn().phase, report(node).refused_through) == (Phase.WAITING, None)
+    other = replace(other, phase=Phase.RUNNING)
+    assert await may_restart()
+    updater.gate.dispatch(Diagnosed(Fault.DOWN, "it restarts"))
+    assert updater.turn().phase is Phase.RESTARTING
+    updater.gate.dispatch(Diagnosed(Fault.DOWN))
+    updater.settings.note = "the start failed"
+    assert (await may_restart(), updater.turn().phase is Phase.WAITING) == (is_idle, is_idle)

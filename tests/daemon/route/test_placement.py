@@ -18,7 +18,8 @@ from local_fleet import free_port
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
-from patchswarm.daemon.gateway.access import Access
+from patchswarm.daemon.gateway.access import FLOOR_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
+from patchswarm.daemon.gateway.errors import EngineSettingsError
 from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.route import fan_out, forwarding, haproxy, placement
 from patchswarm.daemon.route.identity import identify
@@ -378,3 +379,13 @@ async def test_the_held_bodies_have_a_common_limit(fleet, monkeypatch):
     await owner.engine.allow(None)
     for answer in await running, *[await respond(router, began, max(SIZES)) for _ in range(2)]:
         assert answer["host"] == owner.engine.port
+
+
+async def test_a_host_without_the_models_settings_keeps_serving_its_adapters(fleet):
+    good, refused = [await fleet.join(adapters={"a": "a"}) for _ in range(2)]
+    refused.updater.settings.refusal = {"qwen": EngineSettingsError("a flag is missing")}.get
+    await (router := await fleet.router()).using(2, kept=1)
+    assert {url for url, _ in await answers(router, "model", SIZES * 2)} == {good.url}
+    assert {url for url, _ in await answers(router, "a")} == {good.url, refused.url}
+    answer = await complete(refused, {STREAM_HEADER: "qwen", FLOOR_HEADER: "0.0"})
+    assert answer.headers[UNREADY_HEADER] == "qwen"

@@ -30,7 +30,7 @@ from ..context import UpdateContext
 _log: Final = structlog.get_logger(__name__)
 
 _SETTLE_S: Final = 3.0
-"""By then, `serve` has begun a restart if that ends a contradiction."""
+"""By then, `serve` has planned a restart if that ends a contradiction."""
 _READ_S: Final = 30.0
 """How long a request waits for a reading. vLLM's first answer takes seconds."""
 _BROKEN_S: Final = 300.0
@@ -49,6 +49,8 @@ class SettingsCheck:
     def __init__(self, context: UpdateContext) -> None:
         self.note = ""
         """Why a supervisor runs the engine without the declared settings."""
+        self.awaits_restart = False
+        """Whether a supervisor will restart the engine with them in its turn."""
         self.applied: Declaration | None = None
         """The declaration of which a supervisor has given the engine every setting."""
         self._context, self._gate, self._state = context, context.gate, context.gate.state
@@ -135,8 +137,8 @@ class SettingsCheck:
 
     @property
     def _is_being_mended(self) -> bool:
-        """Whether a supervisor is starting the engine, and has not failed at the declared settings before."""
-        return self._gate.restarting and not self.note
+        """Whether a supervisor is or will be starting the engine, and has not failed at these settings before."""
+        return (self._gate.restarting or self.awaits_restart) and not self.note
 
     def observe(self) -> None:
         """Drop the reading if another process may answer from now on. Call this after every event."""
