@@ -36,6 +36,8 @@ _REPORT_S: Final = 10.0
 """How long a call waits for the fleet's list to show what the gateway has confirmed."""
 _POLL_S: Final = 0.05
 _HELD_ATTEMPTS: Final = 4
+_VOTERS: Final = 3
+_VOTE_S: Final = 5.0
 _NAMED: Final = 10
 _ID_DIGITS: Final = 6
 
@@ -150,6 +152,8 @@ class Holds:
         refuse_routers_guest(request)
         call = await read_call(request, HoldRequest)
         await self._resync()
+        if refusal := await self._refusal_of_caller(request):
+            return refusal.response()
         host, gateways = self._find(call.host)
         ids = [each.id for each in gateways]
         if call.version is not None and not call.force and any(each.held_at is None for each in gateways):
@@ -172,6 +176,26 @@ class Holds:
         )
         return web.Response(body=msgspec.json.encode(result), content_type="application/json")
 
+    async def _refusal_of_caller(self, request: web.Request) -> Reply | None:
+        """Have a few gateways vote on the caller's token, before any answer depends on the host that it names.
+
+        The router knows no token. A gateway checks it before the body, and an empty call changes nothing.
+        """
+
+        async def ask(gateway: Gateway) -> Reply | None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_VOTE_S):
+                    return await self._post(gateway, request, b"{}")
+            return None
+
+        reachable = (each for each in self._selector.gateways if each.worker)
+        voters = sorted(reachable, key=lambda each: (not each.working, random.random()))[:_VOTERS]  # noqa: S311
+        votes = [each for each in await asyncio.gather(*map(ask, voters)) if each and each.status < 500]
+        if not votes:
+            raise NoGatewayError(f"no gateway of stream {self._stream} answers yet")
+        refusals = [each for each in votes if each.status == 401]
+        return refusals[0] if 2 * len(refusals) > len(votes) else None
+
     def _find(self, name: str) -> tuple[FleetHost, list[Gateway]]:
         """A node's ID comes first, because a host chooses its own name and URL."""
         found = [each for each in self._hosts if len(name) >= _ID_DIGITS and each.node.startswith(name)]
@@ -181,7 +205,6 @@ class Holds:
         if not found:
             if not any(each.online and each.gateways for each in self._hosts):
                 raise NoGatewayError(f"no host serves stream {self._stream} yet")
-            # No gateway has checked the caller's token yet, so the error names no other host.
             raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}"))
         if len(found) > 1:
             nodes = _some([each.node[:10] for each in found])
@@ -208,10 +231,13 @@ class Holds:
     async def _send(self, gateway: Gateway, request: web.Request, call: HoldRequest) -> Reply | None:
         body = msgspec.json.encode(HoldCall(stream=self._stream, version=call.version, wait_s=call.wait_s))
         with contextlib.suppress(TimeoutError):
-            if worker := gateway.worker:
-                async with asyncio.timeout(call.wait_s + STRAGGLER_S):
-                    target = Target(worker, False, None, gateway.node)
-                    return await self._fan_out.send(target, request, HOLD_PATH, {}, body)
+            async with asyncio.timeout(call.wait_s + STRAGGLER_S):
+                return await self._post(gateway, request, body)
+        return None
+
+    async def _post(self, gateway: Gateway, request: web.Request, body: bytes) -> Reply | None:
+        if worker := gateway.worker:
+            return await self._fan_out.send(Target(worker, False, None, gateway.node), request, HOLD_PATH, {}, body)
         return None
 
     async def _is_reported(self, ids: list[str], version: int | None, *, is_served: bool) -> bool:

@@ -26,6 +26,7 @@ import patchswarm
 from daemon.route import test_workers
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.constraint import Constraint
 from patchswarm.daemon.route import forwarding, holds, placement
 from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
@@ -229,3 +230,13 @@ async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_
     assert not placing.done()
     await report(held, other)
     assert await asyncio.wait_for(placing, 10) is None
+
+
+async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(holds, "RETURN_S", 0)
+    gateway = await fleet.join(access=Access(token="t" * 32))
+    await (router := await fleet.router()).using(1)
+    calls = [("/patchswarm/router/hold", {"host": name, "version": 1}) for name in (gateway.url, "gpu-77")]
+    known, unknown = [await router.ask(*each) for each in calls]
+    assert (known.status, unknown.status, known.body) == (401, 401, unknown.body)
+    assert [(await router.ask(*each, headers={"X-Api-Key": "t" * 32})).status for each in calls] == [409, 404]
