@@ -36,8 +36,6 @@ _REPORT_S: Final = 10.0
 """How long a call waits for the fleet's list to show what the gateway has confirmed."""
 _POLL_S: Final = 0.05
 _HELD_ATTEMPTS: Final = 4
-_ARRIVAL_S: Final = 1.0
-"""Time for the requests that HAProxy cannot repeat, and has already sent, to arrive before a new hold."""
 _VOTERS: Final = 3
 _VOTE_S: Final = 5.0
 _NAMED: Final = 10
@@ -162,8 +160,6 @@ class Holds:
             self._require_other(host, ids)
         with _counted(self._leaving, [] if call.version is None else ids):
             await self._resync()  # from now on, even a large request is sent again if this host refuses it
-            if self.are_starting:
-                await asyncio.sleep(_ARRIVAL_S)
             replies = await asyncio.gather(*(self._send(each, request, call) for each in gateways))
             for reply in replies:
                 if reply is not None and not reply.ok and reply.status not in {404, 405}:
