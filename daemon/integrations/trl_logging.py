@@ -50,6 +50,8 @@ def calling_handler() -> Any:
 
 def on_head(publisher: Publisher, step: Callable[[], T]) -> T:
     """Do as `collective.on_head`, and pass that rank's figures to rank 0, which logs but may have no daemon."""
+    if collective.has_older_ranks():
+        return collective.on_head(publisher, step)
     is_other = collective.world_size() > 1 and global_rank() != 0
     metrics = metrics_of(publisher)
     result, figures = collective.on_head(publisher, lambda: (step(), metrics.collect() if is_other else {}))
@@ -59,8 +61,8 @@ def on_head(publisher: Publisher, step: Callable[[], T]) -> T:
 
 
 def add_samples(publisher: Publisher, versions: list[int], current: int) -> None:
-    """Record every rank's samples on rank 0. All ranks must call it."""
-    parts = [versions] * collective.world_size()
+    """Record every rank's samples on rank 0, or only its own beside older ranks. All ranks must call it."""
+    parts = [versions] * (1 if collective.has_older_ranks() else collective.world_size())
     if len(parts) > 1:
         collective.distributed().all_gather_object(parts, versions)
     if global_rank() == 0:

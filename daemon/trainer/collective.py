@@ -47,6 +47,11 @@ def from_all_ranks(value: T) -> list[T]:
     return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
 
 
+def has_older_ranks() -> bool:
+    """Return whether a rank runs 0.4.0 or earlier, and so takes part in no newer exchange. All ranks must call it."""
+    return world_size() > 1 and not _link().waits_together
+
+
 def wait_for_ranks(timeout_s: float) -> None:
     """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
     if world_size() > 1 and (link := _link()).waits_together:

@@ -34,6 +34,12 @@ assert [publisher.publish_model(part, label=label) for label in ("step 1", "", "
 publisher.stage(part, rank=rank, world=2, label="")
 assert rank or publisher.commit(world=2, label="") == 4
 getattr(collective, "wait_for_ranks", lambda _: None)(60)
+try:
+    from patchswarm.daemon.integrations.trl_logging import add_samples, on_head
+except ImportError:  # what the released hooks for TRL do
+    add_samples, on_head = lambda *_: None, collective.on_head
+assert on_head(publisher, lambda: (3, 4)) == (3, 4)
+add_samples(publisher, [3], 4)
 assert collective.on_rank_zero(lambda: "in step") == "in step"
 dist.barrier()
 os._exit(0)
