@@ -106,7 +106,7 @@ async def test_the_wait_for_the_daemon_begins_after_the_download_of_the_base(roo
 
 async def test_a_member_waits_a_day_for_its_leader(monkeypatch, clock):
     monkeypatch.setattr(member, "REPORT_S", 0)
-    command = Mock(placement=Mock(leader="127.0.0.1", rank=1))
+    command = Mock(placement=Mock(leader="127.0.0.1", rank=1), fixed=())
     node = member.MemberNode(command, {}, Mock(client=True), Mock(), Mock(), 1, Mock(), Mock(), "")
     node._ask = AsyncMock(return_value=member.Refusal("it does not answer"))
     with pytest.raises(GaveUpError, match=r"node 0 .* it does not answer"):
