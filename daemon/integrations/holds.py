@@ -17,7 +17,7 @@ _POLL_S: Final = 20.0
 """How long one call waits, so that no proxy takes its connection for idle."""
 _PAUSE_S: Final = 0.25
 """The time between calls, in case a host answers without waiting."""
-_LEAST_S: Final = 10.0
+_LEAST_S: Final = 20.0
 """The time that a call gets to pass through the router, however short the timeout is."""
 
 

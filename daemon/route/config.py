@@ -97,7 +97,7 @@ ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
 """Holds the socket address of the frontend `attempts`, in hexadecimal."""
 FLOOR_VARIABLE: Final = "proc.ps_floor"
 UNEVEN_VARIABLE: Final = "proc.ps_uneven"
-"""Is 1 while a gateway in the list refuses a stream that another one serves, or is about to be held."""
+"""Is 1 while a gateway in the list refuses a stream that another one serves."""
 HELD_VARIABLE: Final = "proc.ps_held"
 """Is 1 while a gateway is held."""
 HELD_ACLS: Final = (9501, 9502)

@@ -32,6 +32,8 @@ from .workers import Gateway, WorkerSelector
 
 RETURN_S: Final = 20.0
 """How long hosts may be missing from the fleet's list after their daemon or the router's has restarted."""
+ARRIVAL_S: Final = 2.0
+"""The time for the last training requests to reach a host before it is held. HAProxy cannot repeat a large one."""
 _REPORT_S: Final = 10.0
 """How long a call waits for the fleet's list to show what the gateway has confirmed."""
 _POLL_S: Final = 0.05
@@ -73,8 +75,7 @@ class Holds:
         self._usual: int | None = None
         """The median version of the gateways in HAProxy's list, which no single host decides."""
         self._oldest: int | None = None
-        self._leaving: Counter[str] = Counter()
-        """By gateway, the running calls that hold it."""
+        self._leaving = selector.leaving
         self._requests: Counter[str] = Counter()
 
     def note(self, fleet: FleetStatus | None) -> None:
@@ -100,14 +101,6 @@ class Holds:
     def exist(self) -> bool:
         """Whether a gateway is held."""
         return bool(self._held)
-
-    @property
-    def are_starting(self) -> bool:
-        """Whether a call is holding a gateway that HAProxy still uses.
-
-        Only then do all large requests pass through this process, which could not carry a whole fleet's for long.
-        """
-        return any(each.listed and each.id in self._leaving for each in self._selector.gateways)
 
     @property
     def passed(self) -> list[int]:
@@ -159,7 +152,10 @@ class Holds:
         if call.version is not None and not call.force and any(each.held_at is None for each in gateways):
             self._require_other(host, ids)
         with _counted(self._leaving, [] if call.version is None else ids):
-            await self._resync()  # from now on, even a large request is sent again if this host refuses it
+            is_in_use = call.version is not None and any(each.listed for each in gateways)
+            await self._resync()
+            if is_in_use:
+                await asyncio.sleep(ARRIVAL_S)
             replies = await asyncio.gather(*(self._send(each, request, call) for each in gateways))
             for reply in replies:
                 if reply is not None and not reply.ok and reply.status not in {404, 405}:

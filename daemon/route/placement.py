@@ -92,7 +92,7 @@ class Placement:
         self._router, self._entrance = router, await router.entrance()
         states = {state for each in gateways if each.is_used for state in each.streams.items()}
         states |= {(self._stream, each.listed) for each in gateways if each.is_used}
-        is_uneven = len(states) > len(dict(states)) or self._holds.are_starting
+        is_uneven = len(states) > len(dict(states))
         await router.separate_streams(self._selector.floor(), is_uneven=is_uneven, has_held=self._holds.exist)
         await router.divert_held(held_pattern(self._holds.passed))
 

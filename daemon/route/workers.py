@@ -180,6 +180,8 @@ class WorkerSelector:
         self._max_lag = max_lag
         self._require_tls = require_tls
         self._gateways: dict[tuple[str, str], Gateway] = {}  # by (node, URL)
+        self.leaving: Counter[str] = Counter()
+        """By gateway, the running calls that hold it. It counts as held meanwhile."""
 
     @property
     def gateways(self) -> list[Gateway]:
@@ -210,7 +212,9 @@ class WorkerSelector:
             if up is None:
                 gateway.working = set(gateway.paths)
             self._watch(gateway, now_s)
-        free = {key: each for key, each in self._gateways.items() if each.held_at is None}
+        free = {
+            key: each for key, each in self._gateways.items() if each.held_at is None and each.id not in self.leaving
+        }
         usable = {key: each for key, each in free.items() if each.ready and admits(each.id, each.serving)}
         has_choice = any(each.working and not each.reloading for each in usable.values())
         aside = {key for key, each in self._gateways.items() if each.reloading and has_choice}

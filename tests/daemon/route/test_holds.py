@@ -132,7 +132,8 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
             assert answer.json()["choices"][0]["text"] == "2 2 "
 
     moving = asyncio.gather(run.hold(run.judge.url, 1), run.hold(run.teacher.url, 1))
-    await asyncio.gather(moving, *map(train, SIZES))
+    for outcome in await asyncio.gather(moving, *map(train, SIZES), return_exceptions=True):
+        assert not isinstance(outcome, Exception), outcome
 
     served = {"qwen": ServedVersion(epoch=1, version=2)}  # like an older gateway, an engine has no route for holds
     await run.client.register_gateway("old", Registration(url=run.judge.engine.url, streams=served, problem="old"))
