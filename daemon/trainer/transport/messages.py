@@ -19,13 +19,14 @@ write a `RUN_REQUEST` to the queue, which the encoder's kernels read without Pyt
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
 from ....protocol.ids import Counter, Digest, Ordinal
 from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage
 from ....protocol.wire.manifest import Declared, Label
+from ....protocol.wire.serialization import pack
 from ...client.schemas import Problem, PublishProgress, PublishResult
 
 REVISION: Final = b"\x01"
@@ -121,7 +122,7 @@ class Stranded(Message, frozen=True):
     version: int | None
 
 
-class Publish(Message, frozen=True):
+class Publish(Message, frozen=True, omit_defaults=True):
     """Publishes a checkpoint whose bytes this process supplies on request."""
 
     layout: bytes
@@ -161,8 +162,10 @@ class Freed(Message, frozen=True):
     buffer: int
 
 
-class Begin(Message, frozen=True):
+class Begin(Message, frozen=True, omit_defaults=True):
     """Asks the head to authorise these nodes."""
+
+    min_fields: ClassVar[int] = 4
 
     layout: bytes
     label: Label
@@ -282,5 +285,5 @@ Answer = (
 
 def frame(message: Message) -> bytes:
     """Encode a message with its length."""
-    body = msgspec.msgpack.encode(message)
+    body = pack(message)
     return len(body).to_bytes(LENGTH_BYTES, "little") + body
