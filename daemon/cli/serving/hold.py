@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from .. import console, options
+from .. import console, options, sections
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SHARED = (
@@ -28,7 +28,10 @@ def _shared(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    sections={"Common options": "--version --endpoint --force --wait --timeout", "Access": "--token-file --ca-file"},
+)
 @click.option("--version", required=True, type=click.IntRange(0, 2**63 - 1), metavar="N", help="The version to serve.")
 @click.option("--force", is_flag=True, help="Hold it even if no host is left for training.")
 @_shared

@@ -1,6 +1,7 @@
 """A daemon for commands: it answers as a real one would, and notes what it was asked."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 from patchswarm.daemon.client.schemas import (
     HeadInfo,
@@ -86,6 +87,9 @@ class FakeClient:
 
     def streams(self):
         return self._answer([FOLLOWING, WAITING])
+
+    def fleet(self, _stream):
+        return SimpleNamespace(warnings=[])
 
     def peers(self):
         return self._answer([PEER, AWAY])

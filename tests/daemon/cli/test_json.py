@@ -78,6 +78,8 @@ LIVE = {
 }
 """Commands that run against real daemons, in this order."""
 LONG_RUNNING = {"check", "compile", "route", "serve", "train"}
+THROUGH_A_ROUTER = {"hold", "release"}
+"""tests/daemon/route/test_holds.py reads their JSON."""
 SILENT = {"daemon", "gateway"}
 """They print nothing: they log, in JSON."""
 
@@ -125,7 +127,7 @@ def stand_ins(monkeypatch, own):
 
 
 def test_there_is_a_line_here_for_every_command():
-    assert {*LINES, *LIVE, *LONG_RUNNING} == {name for name, _ in commands()}
+    assert {*LINES, *LIVE, *LONG_RUNNING, *THROUGH_A_ROUTER} == {name for name, _ in commands()}
     assert [name for name, command in commands() if not any("--json" in each.opts for each in command.params)] == []
 
 

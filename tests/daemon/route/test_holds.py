@@ -161,6 +161,10 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
     forced = await command("hold", run.trainee.url, "--version", 3, "--force", "--endpoint", run.router.url)
     assert " is held at version 3 of qwen\n" in forced.output
     assert await run.who(exact_version=3) == ("trainee", 3)
+    for line, version in ((("hold", "--version", 3), 3), (("release",), None)):
+        printed = await command(*line, run.trainee.url, "--json", "--endpoint", run.router.url)
+        (told,) = (json.loads(each) for each in printed.stdout.splitlines() if each.startswith("{"))  # others log here
+        assert (told["version"], told["reached"]) == (version, True)
 
 
 @pytest.mark.extended
