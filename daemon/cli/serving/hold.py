@@ -30,6 +30,7 @@ def _shared(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.command(
     cls=sections.Command,
+    example="patchswarm hold gpu-7 --version 40",
     sections={"Common options": "--version --endpoint --force --wait --timeout", "Access": "--token-file --ca-file"},
 )
 @click.option("--version", required=True, type=click.IntRange(0, 2**63 - 1), metavar="N", help="The version to serve.")
