@@ -248,7 +248,7 @@ class EngineSupervisor:
         while True:
             declaration, actual = check.declaration(), check.actual if self._is_up else None
             check.note = declared.problem(declaration, self._fixed)
-            check.applied = declaration if declared.covers(declaration, self._fixed) else None
+            check.started_with = declaration if declared.covers(declaration, self._fixed) else None
             flags = "" if actual is None else declared.change(declaration, self._fixed, actual, time.monotonic())
             if self._is_up and await self._updater.may_restart_with(flags):
                 why = f"the stream's engine settings need a restart with {flags}"

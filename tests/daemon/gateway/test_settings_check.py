@@ -106,7 +106,7 @@ async def test_an_engine_whose_route_fails_serves_only_if_serve_has_applied_the_
     await asyncio.sleep(30)
     if status == 500:
         assert ((await ask(gateway)).status, report(node).refused_through) == (503, (1, 1))
-        gateway.updater.settings.applied = Declaration.decode(BINDING)
+        gateway.updater.settings.started_with = Declaration.decode(BINDING)
         await asyncio.sleep(6)
     assert ((await ask(gateway)).status, report(node).verdict) == (200, "unchecked")
     if status == 500:

@@ -51,7 +51,7 @@ class SettingsCheck:
         """Why a supervisor runs the engine without the declared settings."""
         self.awaits_restart = False
         """Whether a supervisor will restart the engine with them in its turn."""
-        self.applied: Declaration | None = None
+        self.started_with: Declaration | None = None
         """The declaration of which a supervisor has given the engine every setting."""
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._found = ActualSettings(context.engine.name)
@@ -84,7 +84,7 @@ class SettingsCheck:
 
     def _verdict(self, stream: str, declaration: Declaration) -> tuple[str, str]:
         """Return the verdict on the last reading, and its reason."""
-        if self._found.is_unreadable and declaration.binding and declaration != self.applied:
+        if self._found.is_unreadable and declaration.binding and declaration != self.started_with:
             return "refused", self._found.gap(declaration)
         last = self._verdicts.get(stream)
         if last and last[0] is declaration and last[1] is self._found:
