@@ -45,6 +45,7 @@ from .metrics import render_metrics
 from .proxy.control_right import ControlRight
 from .proxy.generation_control import GenerationControl
 from .proxy.guard import EngineKey, addressed_to, guard
+from .proxy.hold_control import HoldControl
 from .proxy.partial_results import PartialResults
 from .proxy.pause_state import PauseFile
 from .proxy.proxy import Proxy
@@ -69,7 +70,6 @@ from .update.group_lease import (
     Restore,
     SlotQuery,
 )
-from .update.hold_control import HoldControl
 from .update.links import SOCKET, Links
 from .update.loader import Loader, UpdateMode
 from .update.updater import WATCH_S, Updater

@@ -46,7 +46,6 @@ from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
-from ..history.holds import StreamHolds
 from ..history.service import History
 from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
@@ -80,6 +79,7 @@ from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
 from ..service import served_streams
 from ..service.fleet_service import FleetService
+from ..service.holds import StreamHolds
 from ..service.node_service import NodeService
 from ..service.patch_info import PatchInspector
 from ..service.stream_lifecycle import StreamLifecycle

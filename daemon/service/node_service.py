@@ -61,7 +61,6 @@ from ..client.schemas import (
 )
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..history.held_copies import LEASE_PREFIX
-from ..history.holds import StreamHolds
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
@@ -75,6 +74,7 @@ from ..telemetry.durability import durability
 from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
+from .holds import StreamHolds
 from .patch_info import PatchInspector
 from .readiness import readiness
 from .tensors.sharded_session import ShardedSessions

@@ -16,10 +16,9 @@ from daemon.single import Single, head_of, member_of, until
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.version_policy import Staleness
-from patchswarm.daemon.history import holds
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
-from patchswarm.daemon.service import gateway_registry
+from patchswarm.daemon.service import gateway_registry, holds
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.wire.manifest import StreamRecord

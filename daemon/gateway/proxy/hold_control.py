@@ -27,11 +27,11 @@ from ..errors import (
     InvalidRequestError,
 )
 from ..hold_call import HOLD_PATH, HoldCall, HoldState
-from ..proxy.request_body import read_call
+from ..update.follower import Follower
+from ..update.group_lease import DAEMON_DOWN
+from ..update.updater import Updater
 from ..version_policy import Order
-from .follower import Follower
-from .group_lease import DAEMON_DOWN
-from .updater import Updater
+from .request_body import read_call
 
 _log: Final = structlog.get_logger(__name__)
 

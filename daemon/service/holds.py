@@ -30,6 +30,8 @@ from ...storage.pins import PinStore, VersionId
 from ..client.errors import InvalidRequestError, LocalError, UnknownVersionError
 from ..client.schemas import HoldInfo, HoldRequest, LeaseInfo, VersionInfo
 from ..config.units import format_size
+from ..history.held_copies import HeldCopies, fields_of
+from ..history.service import History
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers
 from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
@@ -38,8 +40,6 @@ from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import going_on
 from ..replica.upkeep.retention import uncounted
 from ..runtime.threads import finish, within
-from .held_copies import HeldCopies, fields_of
-from .service import History
 
 _log: Final = structlog.get_logger(__name__)
 
