@@ -149,19 +149,27 @@ class Holds:
             return refusal.response()
         host, gateways = self._find(call.host)
         ids = [each.id for each in gateways]
+        in_use = [
+            each
+            for each in gateways
+            if call.version is not None and (each.listed or (each.held_at is None and each.id in self._leaving))
+        ]
+        for trial in await asyncio.gather(*(self._try(each, request) for each in in_use)):
+            if trial is None or trial.status != InvalidRequestError.status:  # it stays in use if it would refuse
+                if refusal := self._refusal(host, [trial]):
+                    return refusal.response()
+                _state(host, trial, call)
         if call.version is not None and not call.force and any(each.held_at is None for each in gateways):
             self._require_other(host, ids)
         with _counted(self._leaving, [] if call.version is None else ids):
-            is_in_use = call.version is not None and any(each.listed for each in gateways)
             await self._resync()
-            if is_in_use:
+            if any(each.listed for each in in_use):
+                raise NoGatewayError(f"this router cannot take {host.name} out of its list yet")
+            if in_use:
                 await asyncio.sleep(ARRIVAL_S)
             replies = await asyncio.gather(*(self._send(each, request, call) for each in gateways))
-            for reply in replies:
-                if reply is not None and not reply.ok and reply.status not in {404, 405}:
-                    if reply.status == 403 and b"signature" in reply.body and time.monotonic() < self._complete_s:
-                        raise NoGatewayError(f"{host.name} does not accept this router's signature yet")
-                    return reply.response()
+            if refusal := self._refusal(host, replies):
+                return refusal.response()
             states = [_state(host, each, call) for each in replies]
             reached = all(each.reached for each in states)
             reason = next((each.reason for each in states if not each.reached), "")
@@ -172,21 +180,31 @@ class Holds:
         )
         return web.Response(body=msgspec.json.encode(result), content_type="application/json")
 
+    def _refusal(self, host: FleetHost, replies: list[Reply | None]) -> Reply | None:
+        """Return the first refusal by a gateway that knows holds. Raises NoGatewayError if it may pass."""
+        for reply in replies:
+            if reply is not None and not reply.ok and reply.status not in {404, 405}:
+                if reply.status == 403 and b"signature" in reply.body and time.monotonic() < self._complete_s:
+                    raise NoGatewayError(f"{host.name} does not accept this router's signature yet")
+                return reply
+        return None
+
+    async def _try(self, gateway: Gateway, request: web.Request) -> Reply | None:
+        """Send an empty call, which a gateway finds invalid if it accepts the caller."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_VOTE_S):
+                return await self._post(gateway, request, b"{}")
+        return None
+
     async def _refusal_of_caller(self, request: web.Request) -> Reply | None:
         """Have a few gateways vote on the caller's token, before any answer depends on the host that it names.
 
         The router knows no token. A gateway checks it before the body, and an empty call changes nothing.
         """
-
-        async def ask(gateway: Gateway) -> Reply | None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_VOTE_S):
-                    return await self._post(gateway, request, b"{}")
-            return None
-
         reachable = (each for each in self._selector.gateways if each.worker)
         voters = sorted(reachable, key=lambda each: (not each.working, random.random()))[:_VOTERS]  # noqa: S311
-        votes = [each for each in await asyncio.gather(*map(ask, voters)) if each and each.status < 500]
+        trials = await asyncio.gather(*(self._try(each, request) for each in voters))
+        votes = [each for each in trials if each and each.status < 500]
         if not votes:
             raise NoGatewayError(f"no gateway of stream {self._stream} answers yet")
         refusals = [each for each in votes if each.status == 401]
