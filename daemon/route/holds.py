@@ -76,6 +76,8 @@ class Holds:
         """The median version of the gateways in HAProxy's list, which no single host decides."""
         self._oldest: int | None = None
         self._leaving = selector.leaving
+        self.routed: set[str] = set()
+        """The gateways in the last list that HAProxy has accepted."""
         self._requests: Counter[str] = Counter()
 
     def note(self, fleet: FleetStatus | None) -> None:
@@ -152,7 +154,8 @@ class Holds:
         in_use = [
             each
             for each in gateways
-            if call.version is not None and (each.listed or (each.held_at is None and each.id in self._leaving))
+            if call.version is not None
+            and (each.id in self.routed or (each.held_at is None and each.id in self._leaving))
         ]
         for trial in await asyncio.gather(*(self._try(each, request) for each in in_use)):
             if trial is None or trial.status != InvalidRequestError.status:  # it stays in use if it would refuse
@@ -163,7 +166,7 @@ class Holds:
             self._require_other(host, ids)
         with _counted(self._leaving, [] if call.version is None else ids):
             await self._resync()
-            if any(each.listed for each in in_use):
+            if call.version is not None and not self.routed.isdisjoint(ids):
                 raise NoGatewayError(f"this router cannot take {host.name} out of its list yet")
             if in_use:
                 await asyncio.sleep(ARRIVAL_S)

@@ -118,6 +118,7 @@ class _Syncer:
                     self._holds.note(fleet)
                     await self._placement.sync(self.router)
                     await self.router.sync(self._workers, self._selector.unproven())
+                    self._holds.routed = {each.id for each in self._selector.gateways if each.listed}
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
                     return
             router = RouterRegistration(

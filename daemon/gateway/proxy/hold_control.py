@@ -66,10 +66,10 @@ class HoldControl:
         return self._answer(follower, follower.hold, self._delay(follower, follower.current))
 
     async def _call(self, request: web.Request) -> web.Response:
-        call = await read_call(request, HoldCall)
-        follower, until_s = self._follower(call.stream), time.monotonic() + call.wait_s
         if not self._updater.context.engine.loads:
             raise HoldRefusedError("this engine cannot be updated", remedy="start the gateway with --reload-path")
+        call = await read_call(request, HoldCall)
+        follower, until_s = self._follower(call.stream), time.monotonic() + call.wait_s
         if follower.status and follower.hold != call.version:
             if follower.hold is None or not self._delay(follower, None):
                 self._previous.pop(follower.target.stream, None)
