@@ -82,6 +82,10 @@ class RouterError(DaemonError):
     exit = Exit.NOT_RUNNING
 
 
+class ServerRefusedError(RouterError):
+    """HAProxy has not enabled a server, but has accepted the rest of the list."""
+
+
 class SocketLostError(RouterError):
     """Something has deleted one of HAProxy's sockets."""
 
@@ -227,7 +231,7 @@ class Haproxy:
         for name in unused:
             await self._send(f"disable server {RELAY}/{name}; del server {RELAY}/{name}")
         if refused is not None:
-            raise refused
+            raise ServerRefusedError(refused.args[0], remedy=refused.remedy)
 
     async def stats(self) -> Stats:
         """Return the current counters. Raises RouterError."""

@@ -77,7 +77,7 @@ class Holds:
         self._oldest: int | None = None
         self._leaving = selector.leaving
         self.routed: set[str] = set()
-        """The gateways in the last list that HAProxy has accepted."""
+        """The gateways to which HAProxy may still send training requests."""
         self._requests: Counter[str] = Counter()
 
     def note(self, fleet: FleetStatus | None) -> None:

@@ -33,7 +33,7 @@ from ..serve.processes import Processes
 from .api import FleetApi, Target
 from .caller import Caller
 from .config import METRICS_PATH
-from .haproxy import Haproxy, RouterConfig, RouterError, SocketLostError, run_haproxy
+from .haproxy import Haproxy, RouterConfig, RouterError, ServerRefusedError, SocketLostError, run_haproxy
 from .holds import Holds
 from .identity import identify
 from .metrics import render_metrics
@@ -116,9 +116,7 @@ class _Syncer:
                     self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
                     self._holds.note(fleet)
-                    await self._placement.sync(self.router)
-                    await self.router.sync(self._workers, self._selector.unproven())
-                    self._holds.routed = {each.id for each in self._selector.gateways if each.listed}
+                    await self._send_list(self.router)
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
                     return
             router = RouterRegistration(
@@ -139,6 +137,17 @@ class _Syncer:
                     raise
                 self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
             self.outages.note(self._selector.gateways, registered)
+
+    async def _send_list(self, router: Haproxy) -> None:
+        listed = {each.id for each in self._selector.gateways if each.listed}
+        self._holds.routed |= listed  # an update that fails may have added some, and removed none
+        await self._placement.sync(router)
+        try:
+            await router.sync(self._workers, self._selector.unproven())
+        except ServerRefusedError:  # one such host must not prevent every hold
+            self._holds.routed = listed
+            raise
+        self._holds.routed = listed
 
     async def deregister(self) -> None:
         """Tell the daemon that this router is gone. Otherwise its registration expires."""

@@ -28,7 +28,7 @@ from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.constraint import Constraint
-from patchswarm.daemon.route import forwarding, holds, placement
+from patchswarm.daemon.route import forwarding, haproxy, holds, placement
 from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
@@ -58,6 +58,15 @@ async def run(fleet, monkeypatch):  # noqa: F811
 
     calls = {name: partial(asyncio.to_thread, getattr(patchswarm, name), router.url) for name in ("hold", "release")}
     return SimpleNamespace(router=router, client=fleet.client, step=step, who=who, **hosts, **calls)
+
+
+def during_arrival(monkeypatch, wait):
+    """Make the time that a hold leaves for the last training requests last as long as `wait` does."""
+
+    def sleep(delay_s):
+        return wait() if delay_s is holds.ARRIVAL_S else asyncio.sleep(delay_s)
+
+    monkeypatch.setattr(holds, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
 
 
 async def command(*words):
@@ -122,12 +131,15 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkey
 
 
 @pytest.mark.extended
-async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run):
+async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run, monkeypatch):
     await run.step(2)
+    sent = {}
+    during_arrival(monkeypatch, lambda: asyncio.wait(list(sent.values())))
 
     async def train(size):
         while not moving.done():
-            answer = await complete(run.router, prompt="x" * size, weight_version={"min_version": 2})
+            sent[size] = asyncio.create_task(complete(run.router, prompt="x" * size, weight_version={"min_version": 2}))
+            answer = await sent[size]
             assert answer.status == 200, answer.body
             assert answer.json()["choices"][0]["text"] == "2 2 "
 
@@ -165,6 +177,41 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run)
         printed = await command(*line, run.trainee.url, "--json", "--endpoint", run.router.url)
         (told,) = (json.loads(each) for each in printed.stdout.splitlines() if each.startswith("{"))  # others log here
         assert (told["version"], told["reached"]) == (version, True)
+
+
+async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it_refuses(fleet, monkeypatch):  # noqa: F811
+    await fleet.join()
+    odd = (await fleet.join()).url.removeprefix("http://")
+    router = await fleet.router()
+    send, refused, arrivals = router.haproxy._send, [f"add server {haproxy.DIRECT}/{odd} "], []
+
+    async def refusing(line):
+        return "No." if line.startswith(tuple(refused)) else await send(line)
+
+    async def state():
+        """Return whether HAProxy uses the judge, and its hold."""
+        is_used = (await router.haproxy.servers()).get(judge.url.removeprefix("http://"), False)
+        return is_used, (await judge.ask("/patchswarm/hold")).json()["version"]
+
+    async def arrive():
+        arrivals.append(await state())
+
+    monkeypatch.setattr(router.haproxy, "_send", refusing)
+    during_arrival(monkeypatch, arrive)
+    judge = await fleet.join()
+    await router.using(2)
+
+    refused.append(f"disable server {haproxy.BACKEND}/")
+    answer = await router.ask("/patchswarm/router/hold", {"host": judge.url, "version": 1})
+    assert answer.status == 503, answer.body
+    assert "out of its list yet" in answer.json()["error"]["message"]
+    assert await state() == (True, None)
+    await router.using(2)
+    assert {(await complete(router, prompt="x" * SIZES[-1])).status for _ in range(2)} == {200}
+
+    refused.pop()
+    await asyncio.to_thread(patchswarm.hold, router.url, judge.url, 1, timeout_s=20)
+    assert (arrivals, await state()) == ([(False, None)], (False, 1))
 
 
 @pytest.mark.extended
