@@ -2,9 +2,11 @@
 
 import asyncio
 import gc
+import math
 import shutil
 import signal
 import subprocess
+import sys
 import zlib
 from collections import Counter
 
@@ -76,6 +78,15 @@ def _close_late_connections():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio.SelectorEventLoop, "_accept_connection2", unless_closed)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _whole_slices():
+    """Let a worker calibrate within its load, as it does on an idle machine. Tests of slices set their own length."""
+    with pytest.MonkeyPatch.context() as patch:
+        if worker := sys.modules.get("patchswarm.daemon.engines.worker"):  # importing it would import torch
+            patch.setattr(worker, "SLICE_S", math.inf)
         yield
 
 
