@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -344,7 +343,7 @@ class PublishCall:
         self._progress = progress
         self._result: PublishResult | None = None
 
-    @contextlib.contextmanager
+    @contextmanager
     def attempt(self) -> Iterator[None]:
         """Wrap one exchange. A daemon up to 0.4.0 refuses the engine settings, and is then asked without them."""
         self.is_due = False

@@ -15,6 +15,8 @@ from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported fro
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
+TRIAL_SUFFIX: Final = ".next"
+"""Ends the name of a hold that keeps a version until all hosts of an engine have agreed to it."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _TtlSeconds = Annotated[float, msgspec.Meta(gt=0, le=MAX_TTL_S)]

@@ -1,8 +1,9 @@
-"""Parse and format sizes, rates, durations and network addresses."""
+"""Parse and format sizes, rates, durations and network addresses, and shorten lists of names."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from decimal import Decimal
 from typing import Final, Self
 
@@ -141,6 +142,11 @@ def format_size(size_bytes: float) -> str:
         if size_bytes < 1000:
             return f"{size_bytes:.3g} {unit}"
     return f"{size_bytes / 1024:.4g} TiB"
+
+
+def format_names(names: Sequence[str], most: int = 3) -> str:
+    """Join the first names and count the rest: "a, b, c and 2 more"."""
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def format_duration(seconds: float) -> str:

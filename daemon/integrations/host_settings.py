@@ -28,6 +28,7 @@ Choice = bool | str | EngineSettings | Mapping[str, Any] | None
 """A hook's `engine_settings`. None only warns, True binds, settings bind and override, and False declares nothing."""
 
 VARIABLE: Final = "PATCHSWARM_ENGINE_SETTINGS"
+OPT_IN: Final = "engine_settings=True"
 _ON: Final = frozenset({"1", "true", "yes", "on"})
 _OFF: Final = frozenset({"0", "false", "no", "off", "none"})
 _HOSTS_OWN: Final = re.compile(
@@ -44,7 +45,7 @@ def declare(
     *,
     engine: str = "vllm",
     engine_kwargs: Mapping[str, Any] | None = None,
-    opt_in: str = "engine_settings=True",
+    opt_in: str = OPT_IN,
 ) -> None:
     """Have later publishes declare a framework's settings, and warn of those that cannot travel.
 

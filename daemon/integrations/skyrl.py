@@ -30,7 +30,7 @@ from ..trainer.publisher import Publisher, metrics_of
 from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
-from .host_settings import Choice, declare
+from .host_settings import OPT_IN, Choice, declare
 from .rank_publisher import RankPublisher, Report, combined
 from .releases import warn_if_untested
 from .settings import settings_of
@@ -47,7 +47,6 @@ _REFUSED: Final = {
     f"{_ENGINE}.fp8_weight_sync_mode": "remove it, and pass quantize_like= the checkpoint that the engines serve",
 }
 _FOR_HOSTS: Final = ("speculative_config", "enable_pd", "served_model_name")
-_OPT_IN: Final = "engine_settings=True"
 _OLDEST: Final[ContextVar[dict[str, int]]] = ContextVar("oldest")
 """The oldest version that has answered each session of the running `generator.generate`."""
 
@@ -204,7 +203,7 @@ class PublishingWorker:
             base = local_copy(worker.cfg.policy.model.path)
             given = Publisher(stream, side_files=base) if isinstance(stream, str) else stream
             self._patchswarm = (
-                RankPublisher(given, base, options, declaration, _OPT_IN),
+                RankPublisher(given, base, options, declaration, OPT_IN),
                 MegatronModel(worker.actor_module, worker.bridge)
                 if is_megatron
                 else _described_truly(worker.model.model),
@@ -309,7 +308,7 @@ class FleetClient:
         if self.declaration.binding:
             return 16 if self._generator.inference_engine.enable_return_routed_experts else None
         message = "unlike with SkyRL's own engines, max_generate_length limits a request without max_tokens: pass %s"
-        self._completer.warn_once(message, _OPT_IN)
+        self._completer.warn_once(message, OPT_IN)
         return int(self._generator.sampling_params.max_generate_length)
 
     async def chat_completion(self, request_payload: Mapping[str, Any]) -> dict[str, Any]:

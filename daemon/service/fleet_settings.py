@@ -15,6 +15,7 @@ from ...protocol.wire.reports import GatewayReport, Order, Role
 from ..client.actual_settings import ActualSettings
 from ..client.engine_settings import Declaration, Value
 from ..client.fleet import FleetHost
+from ..config.units import format_names
 
 REFUSED_S: Final = 10.0
 """How long all hosts must refuse a version before a barrier gives up."""
@@ -72,8 +73,7 @@ def summary(hosts: Iterable[FleetHost]) -> list[str]:
             groups[key][host.node] = host.name
     lines = []
     for is_refused, note in sorted(groups, key=lambda key: (not key[0], -len(groups[key]), key))[:_LINES]:
-        names = list(groups[is_refused, note].values())
-        who = ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+        who = format_names(list(groups[is_refused, note].values()))
         lines.append(printable(f"{'no rollouts on' if is_refused else 'on'} {who}: {note}"))
     if len(groups) > _LINES:
         lines.append(f"'patchswarm fleet' shows {len(groups) - _LINES} more findings about engine settings")

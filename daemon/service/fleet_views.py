@@ -10,6 +10,7 @@ from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.ids import short
 from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role
 from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
+from ..config.units import format_names
 from .fleet_settings import FleetSettings, printable, summary
 
 _NAMED: Final = 20
@@ -115,9 +116,7 @@ def timeout_message(result: BarrierResult, latest: int | None) -> str:
     if not (result.total or result.refused):
         text += "; no rollout host that follows it is online"
     if result.stragglers:
-        text += "; stragglers: " + ", ".join(_straggler(each, result.until) for each in result.stragglers[:_NAMED])
-    if len(result.stragglers) > _NAMED:
-        text += f" and {len(result.stragglers) - _NAMED} more"
+        text += "; stragglers: " + format_names([_straggler(each, result.until) for each in result.stragglers], _NAMED)
     return printable("; ".join([text, *summary(result.refused)]))
 
 

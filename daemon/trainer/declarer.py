@@ -12,12 +12,12 @@ from ..client.engine_settings import Declaration, confirmed
 from ..client.errors import LocalError
 from ..client.fleet import FleetStatus
 from ..client.schemas import PublishResult
+from ..config.units import format_names
 from .outage import Patience
 
 _log: Final = logging.getLogger("patchswarm")
 _LOOK_S: Final = 30.0
 _REMEMBERED: Final = 256
-_NAMED_HOSTS: Final = 3
 _VERDICTS: Final = {
     "refused": "no rollouts go to {}, whose engine settings contradict the trainer's",
     "differs": "rollouts also go to {}, whose engine settings differ",
@@ -60,8 +60,7 @@ class Declarer:
                 if host.online and each.settings in _VERDICTS and not each.restarting:
                     found.setdefault((each.settings, each.settings_note), {})[host.name or host.node[:8]] = None
         for (verdict, note), names in list(found.items())[: _REMEMBERED // 2]:
-            more = f" and {len(names) - _NAMED_HOSTS} more" if len(names) > _NAMED_HOSTS else ""
-            text = f"{_VERDICTS[verdict].format(', '.join(list(names)[:_NAMED_HOSTS]) + more)}: {note}"
+            text = f"{_VERDICTS[verdict].format(format_names(list(names)))}: {note}"
             if verdict == "differs" and self.declaration and not self.declaration.binding:
                 text += f"; with {self.opt_in}, hosts take the declared settings or get no rollouts"
             self.warn(text, (verdict, note))

@@ -9,7 +9,7 @@ from typing import Final
 
 from ....storage.checkpoint.file_kinds import OPTIMIZER_STATE, is_weights, matches
 from ...client.errors import BadSourceError
-from ...config.units import format_size
+from ...config.units import format_names, format_size
 
 _SHOWN: Final = 3
 _MAX_PATHS: Final = 100_000
@@ -36,7 +36,7 @@ def optimizer_warnings(directory: Path) -> list[str]:
         size = sum((directory / name).stat().st_size for name in found)
     except OSError:  # the publish itself reports it
         return []
-    shown = ", ".join(found[:_SHOWN]) + (f" and {len(found) - _SHOWN} more" if len(found) > _SHOWN else "")
+    shown = format_names(found, _SHOWN)
     advice = "leave it out with --weights-only or --exclude GLOB"
     return [f"optimizer state is sent to every host ({shown}; {format_size(size)}): {advice}"] if found else []
 

@@ -171,6 +171,8 @@ def _state(version: VersionInfo) -> str:
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:
+    from ...client.schemas import TRIAL_SUFFIX
+
     rows = [
         (
             s.stream,
@@ -185,7 +187,7 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     ]
     console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
     for s in streams:
-        for hold in (each for each in s.holds if each.version is not None and not each.name.endswith(".next")):
+        for hold in (each for each in s.holds if each.version is not None and not each.name.endswith(TRIAL_SUFFIX)):
             facts = f"{s.stream}: an engine is held at {hold.version}", hold.problem
             click.echo(console.printable(": ".join(filter(None, facts))))
         if s.files:

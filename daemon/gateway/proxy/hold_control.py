@@ -16,7 +16,7 @@ import structlog
 from aiohttp import web
 
 from ...client.errors import LocalError, UnknownRouteError, UnknownStreamError
-from ...client.schemas import HoldRequest
+from ...client.schemas import TRIAL_SUFFIX, HoldRequest
 from ...errors import DaemonError
 from ..errors import (
     EngineUnavailableError,
@@ -127,7 +127,7 @@ class HoldControl:
 
     async def _store(self, follower: Follower, version: int | None) -> None:
         """The other hosts first keep the version under a second name, so that a refusal costs none its present one."""
-        stream, trial = follower.target.stream, f"{follower.holder}.next"
+        stream, trial = follower.target.stream, follower.holder + TRIAL_SUFFIX
         try:
             if version is not None:
                 await self._group.keep(stream, trial, version)
@@ -152,7 +152,7 @@ class HoldControl:
                     if not follower.is_hold_stored:
                         await self._store(follower, follower.hold)
                     await self._group.keep(stream, follower.holder, follower.hold)
-                    await self._group.keep(stream, f"{follower.holder}.next", None)
+                    await self._group.keep(stream, follower.holder + TRIAL_SUFFIX, None)
                     if follower.former_holder:
                         await self._group.keep(stream, follower.former_holder, None)
                         follower.former_holder = ""

@@ -34,6 +34,7 @@ from ...client.errors import ConnectionLostError, ForbiddenError, LeaseGoneError
 from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, HoldRequest, VersionInfo
 from ...runtime.threads import together
+from ..constraint import Number
 from ..errors import GroupNotReadyError, GroupRefusedError
 from ..version_policy import Applied
 from .links import Links
@@ -89,7 +90,7 @@ class Keep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     stream: Name
     name: Name
-    version: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None
+    version: Number | None
 
 
 class Held(msgspec.Struct, frozen=True):

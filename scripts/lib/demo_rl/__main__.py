@@ -78,7 +78,7 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
     model = model or write_model(root / "model", moe=trainer.moe)
     hosts = "a vLLM host" if trainer.outages else "two vLLM hosts"
     print(f"starting a head node, a router and {hosts}; logs are in {root}", flush=True)
-    with (run_replaceable_cluster if trainer.outages else run_cluster)(root, ()) as cluster:
+    with (run_replaceable_cluster if trainer.outages else run_cluster)(root) as cluster:
         for variable in [variable for variable in os.environ if variable.startswith("PATCHSWARM_")]:
             del os.environ[variable]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)

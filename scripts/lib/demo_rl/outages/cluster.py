@@ -7,7 +7,7 @@ import os
 import secrets
 import shutil
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,7 +34,7 @@ class ReplaceableCluster(Cluster):
 
 
 @contextlib.contextmanager
-def run_replaceable_cluster(root: Path, engine_arguments: Sequence[str]) -> Iterator[Cluster]:
+def run_replaceable_cluster(root: Path) -> Iterator[Cluster]:
     """Run the processes for the duration of the context. The only backup is older than every token and version."""
     if missing := [name for name in ("nft", "weed") if not shutil.which(name)]:
         raise CommandError(f"--outages needs nftables and SeaweedFS, but PATH lacks {' and '.join(missing)}")
@@ -55,7 +55,7 @@ def run_replaceable_cluster(root: Path, engine_arguments: Sequence[str]) -> Iter
         machines[0].wait_ready()
         head.command("backup", backup)
         publish_token = head.invite("--publish", STREAM)
-        host = Host(Node(root, "west", "west"), head.invite(), token, engine_arguments, dials_out=True)
+        host = Host(Node(root, "west", "west"), head.invite(), token, (), dials_out=True)
         stack.callback(host.kill)
         host.start()
         node = Node(root, "router", "routers")
