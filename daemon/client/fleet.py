@@ -325,3 +325,8 @@ class BarrierCall:
         """Return whether to poll again after a timeout. "The latest version" stays the one that was first seen."""
         self._query["version"] = context.get("version", self._query["version"])
         return time.monotonic() < self._deadline_s
+
+
+def printable(text: str) -> str:
+    """Escape the control characters in a text that hosts have written."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

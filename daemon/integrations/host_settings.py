@@ -120,7 +120,7 @@ def is_declared(publisher: Publisher) -> bool:
             return next((each.engine_settings for each in publisher.client.versions(publisher.stream)), "")
         return ""
 
-    if (own := publisher.declaration) is None:
+    if (own := declarer_of(publisher).declaration) is None:
         return True
     signed, own = Declaration.decode(patience_of(publisher).call(latest)), Declaration.decode(own.encode())
     return signed == own or not (signed.binding or own.binding)

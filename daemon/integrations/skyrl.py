@@ -26,7 +26,7 @@ from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy
 from ..trainer.metrics import TrainerMetrics
-from ..trainer.publisher import Publisher, metrics_of
+from ..trainer.publisher import Publisher, declarer_of, metrics_of
 from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
@@ -131,7 +131,7 @@ def _declaration(engine: Any, stream: str | Publisher, choice: Choice) -> Declar
     given = {name: getattr(engine, name) for name in _FOR_HOSTS} | dict(engine.engine_init_kwargs)
     publisher = Publisher(stream) if isinstance(stream, str) else stream
     declare(publisher, choice, settings, engine_kwargs=given)
-    return publisher.declaration or Declaration()
+    return declarer_of(publisher).declaration or Declaration()
 
 
 def _build_models(

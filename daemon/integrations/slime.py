@@ -19,7 +19,7 @@ from ..client.engine_settings import SETTINGS
 from ..client.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
 from ..client.schemas import PublishResult, StreamState
 from ..trainer.file_filter import files_below, is_delta
-from ..trainer.publisher import Publisher, patience_of
+from ..trainer.publisher import Publisher, declarer_of, patience_of
 from ..trainer.retry import Attempts
 from ..trainer.slime.exporter import why_not_current
 from ..trainer.slime.format import folder_name, number_of
@@ -189,7 +189,7 @@ def _publish_delta(settings: Settings, publisher: Publisher, folder: Path) -> in
 
     with publisher.metrics.publishing(), contextlib.ExitStack() as stack:
         send = partial(client.publish, patience.read(apply), stream=stream, label=folder.name)
-        send = partial(send, engine_settings=publisher.declaration)
+        send = partial(send, engine_settings=declarer_of(publisher).declaration)
         result = Attempts(patience, stream, None).publish(folder.name, lambda number: send(version=number))
         publisher.metrics.recorder()(result)
         return result.version

@@ -181,7 +181,7 @@ class PatchswarmCallback:
         raise AttributeError(name)
 
     def _warn_of_defaults(self, args: Any, model: Any) -> None:
-        declared = self.publisher.declaration if self._settings_of else None
+        declared = declarer_of(self.publisher).declaration if self._settings_of else None
         if declared and declared.settings.sampling_defaults == "engine" and (ignored := ignored_defaults(args, model)):
             declarer_of(self.publisher).warn(
                 f"its engine settings ignore {', '.join(ignored)} in generation_config.json, unlike TRL's own server; "

@@ -23,7 +23,7 @@ from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import metrics_of, patience_of
+from ..trainer.publisher import declarer_of, metrics_of, patience_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced
@@ -245,7 +245,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         first = self.publisher.flush()
         assert first is not None
         self._set_version(first)
-        if declared := self.publisher.declaration:
+        if declared := declarer_of(self.publisher).declaration:
             self._fleet.is_bound = declared.binding and declared.settings.logprobs_mode == "processed_logprobs"
         with metrics_of(self.publisher).waiting():
             run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang

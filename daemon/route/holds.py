@@ -22,8 +22,9 @@ from aiohttp import web
 from ...protocol.ids import digest
 from ..client.fleet import FleetHost, FleetStatus
 from ..client.holds import HoldRequest, HostHold
+from ..config.units import format_names
 from ..gateway.constraint import Constraint
-from ..gateway.errors import GatewayError, InvalidRequestError
+from ..gateway.errors import GatewayError, HoldRefusedError, InvalidRequestError
 from ..gateway.hold_call import HOLD_PATH, HoldCall, HoldState
 from ..gateway.proxy.control_right import refuse_routers_guest
 from ..gateway.proxy.request_body import read_call
@@ -49,12 +50,6 @@ class UnknownHostError(GatewayError):
 
     remedy = "give a name, a node ID or a gateway's URL from 'patchswarm fleet'"
     status = 404
-
-
-class HoldRefusedError(GatewayError):
-    """The hold cannot be set, and repeating the call will not change that."""
-
-    status = 409
 
 
 class Holds:
@@ -224,7 +219,7 @@ class Holds:
                 raise NoGatewayError(f"no host serves stream {self._stream} yet")
             raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}"))
         if len(found) > 1:
-            nodes = _some([each.node[:10] for each in found])
+            nodes = format_names([each.node[:10] for each in found], _NAMED)
             raise InvalidRequestError(f"{name!r} names {len(found)} hosts", remedy=f"give one of the node IDs {nodes}")
         host, urls = found[0], _urls(found[0], name)
         if not host.online and host.last_contact_s > RETURN_S:
@@ -288,10 +283,6 @@ def _serves(gateway: Gateway, version: int | None) -> bool:
 
 def _urls(host: FleetHost, name: str) -> set[str]:
     return {each.url for each in host.gateways if name.rstrip("/") in (each.url, each.url.partition("://")[2])}
-
-
-def _some(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
 
 
 @contextlib.contextmanager

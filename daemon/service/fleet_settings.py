@@ -14,7 +14,7 @@ from ...protocol.gossip.fleet_table import HostState
 from ...protocol.wire.reports import GatewayReport, Order, Role
 from ..client.actual_settings import ActualSettings
 from ..client.engine_settings import Declaration, Value
-from ..client.fleet import FleetHost
+from ..client.fleet import FleetHost, printable
 from ..config.units import format_names
 
 REFUSED_S: Final = 10.0
@@ -78,11 +78,6 @@ def summary(hosts: Iterable[FleetHost]) -> list[str]:
     if len(groups) > _LINES:
         lines.append(f"'patchswarm fleet' shows {len(groups) - _LINES} more findings about engine settings")
     return lines
-
-
-def printable(text: str) -> str:
-    """Escape the control characters in a text that hosts have written."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def refusing(hosts: Iterable[HostState]) -> list[HostState]:

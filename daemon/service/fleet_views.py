@@ -9,9 +9,9 @@ from typing import Final
 from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.ids import short
 from ...protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role
-from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
+from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until, printable
 from ..config.units import format_names
-from .fleet_settings import FleetSettings, printable, summary
+from .fleet_settings import FleetSettings, summary
 
 _NAMED: Final = 20
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from ..client.engine_settings import Declaration, confirmed
 from ..client.errors import LocalError
-from ..client.fleet import FleetStatus
+from ..client.fleet import FleetStatus, printable
 from ..client.schemas import PublishResult
 from ..config.units import format_names
 from .outage import Patience
@@ -30,6 +30,7 @@ class Declarer:
 
     def __init__(self, stream: str, patience: Patience) -> None:
         self.declaration: Declaration | None = None
+        """What the next version will declare, or None if it keeps the latest version's declaration."""
         self.users: Declaration | None = None
         """What the user has declared. A hook adds its framework's settings to that."""
         self.opt_in = "binding=True"
@@ -55,15 +56,17 @@ class Declarer:
         self._next_look_s = time.monotonic() + _LOOK_S
         status = self._patience.client.fleet(self._stream)
         found: dict[tuple[str, str], dict[str, None]] = {}
-        for host in status.hosts:
-            for each in host.gateways:
-                if host.online and each.settings in _VERDICTS and not each.restarting:
-                    found.setdefault((each.settings, each.settings_note), {})[host.name or host.node[:8]] = None
+        for host in (each for each in status.hosts if each.online):
+            findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
+            if not host.gateways and host.warning:  # it is too old to send reports
+                findings.append(("unchecked", host.warning))
+            for finding in (each for each in findings if each[0] in _VERDICTS):
+                found.setdefault(finding, {})[host.name or host.node[:8]] = None
         for (verdict, note), names in list(found.items())[: _REMEMBERED // 2]:
             text = f"{_VERDICTS[verdict].format(format_names(list(names)))}: {note}"
             if verdict == "differs" and self.declaration and not self.declaration.binding:
                 text += f"; with {self.opt_in}, hosts take the declared settings or get no rollouts"
-            self.warn(text, (verdict, note))
+            self.warn(printable(text), (verdict, note))
         return status
 
     def look(self) -> None:

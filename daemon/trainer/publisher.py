@@ -195,11 +195,6 @@ class Publisher:
         """What publishing has cost, and how well the fleet keeps up. Log `metrics.collect()` at each step."""
         return self._metrics
 
-    @property
-    def declaration(self) -> Declaration | None:
-        """What the next version will declare, or None if it keeps the latest version's declaration."""
-        return self._declarer.declaration
-
     def declare(self, settings: EngineSettings | Mapping[str, Any], *, binding: bool = True) -> None:
         """Sign these engine settings with every later version. Empty ones withdraw the stream's. Raises BadInputError.
 
@@ -666,7 +661,7 @@ class Publisher:
             base=request.base,
             allow_incomplete=request.allow_incomplete,
             progress=request.progress,
-            engine_settings=self.declaration,
+            engine_settings=self._declarer.declaration,
         )
 
     def _record(self, result: PublishResult, measure: Callable[[PublishResult], None] | None = None) -> int:

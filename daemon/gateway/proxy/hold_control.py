@@ -92,9 +92,9 @@ class HoldControl:
         """Return to the hold before one that the engine has refused, and say how that went."""
         if (version := self._previous.get(follower.target.stream, follower.hold)) != follower.hold:
             with contextlib.suppress(GatewayError):
-                await self._is_accepted(follower, HoldCall(version=version))
-                outcome = "is not held" if version is None else f"stays held at version {version}"
-                return HoldRefusedError(f"{refusal}; the engine {outcome}", remedy="")
+                if await self._is_accepted(follower, HoldCall(version=version)):
+                    outcome = "is not held" if version is None else f"stays held at version {version}"
+                    return HoldRefusedError(f"{refusal}; the engine {outcome}", remedy="")
         return HoldRefusedError(refusal, remedy="move or release the hold")
 
     async def _is_accepted(self, follower: Follower, call: HoldCall) -> bool:

@@ -12,7 +12,7 @@ from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_p
 from ...client.client import Client
 from ...client.engine_settings import Declaration
 from ...errors import BadInputError
-from ...trainer.publisher import Publisher
+from ...trainer.publisher import Publisher, declarer_of
 from ..host_settings import declare
 from .generator import MAX_BIASES, Policy
 from .options import OPT_IN, Options
@@ -57,7 +57,7 @@ class Setup:
         given = {"trust_remote_code": self._model.trust_remote_code, **given}
         publisher = Publisher(options.stream, client=Client(options.socket))
         declare(publisher, options.engine_settings, settings, engine=options.engine, engine_kwargs=given)
-        return publisher.declaration or Declaration()
+        return declarer_of(publisher).declaration or Declaration()
 
     def policy(self, ranks: Sequence[int], *, is_async: bool = False) -> Policy:
         """Return what verl's servers with these replica ranks would add to each request. Raises BadInputError."""

@@ -25,6 +25,7 @@ from support.trainer_head import tensors_of
 from patchswarm import BadInputError, Publisher
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.integrations.endpoint import Answer
+from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.integrations import trl_async, trl_grpo
 from patchswarm.integrations.trl import PatchswarmCallback, RolloutError
 
@@ -359,7 +360,7 @@ def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, 
 def test_async_settings_bind_on_request_and_then_replace_trls_check(head, ready, model, tmp_path, choice):
     config = {"top_k": 9, "score_centering": True, "num_sampler_logprobs": 30}
     sync(trainer := async_trainer(model, tmp_path, None, config=config, engine_settings=choice), 0)
-    declared = trainer.publisher.declaration
+    declared = declarer_of(trainer.publisher).declaration
     assert (declared.settings.sampling_mask, declared.settings.max_logprobs) == (True, 30)
     assert declared.binding == trainer.rollout_worker._loop_kwargs["fleet"].is_bound == bool(choice)
 

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from patchswarm import BadInputError
+from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.integrations import trl_async, trl_grpo
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
 
@@ -187,7 +188,7 @@ def test_requests_batches_gradients_and_metrics_equal_trls(head, server, case):
     assert_same(ours, theirs)
     assert ("sampling/importance_sampling_ratio/mean" in ours["logs"][0]) == (case != "no correction")
     assert len(head.labels()) == trainer.state.global_step + 1
-    declared = trainer.publisher.declaration
+    declared = declarer_of(trainer.publisher).declaration
     assert (declared.binding, declared.settings.logprobs_mode) == (True, "processed_logprobs")
     assert bool(declared.settings.sampling_mask) == ("sampling_mask" in theirs["batches"][0])
 
@@ -216,7 +217,7 @@ def test_a_released_script_keeps_its_uncorrected_loss_and_is_told_once(head, ser
     assert_same(train(trainer := released(trl.GRPOTrainer, server, config, prompts)), theirs)
     assert caplog.text.count("trl_grpo.FleetGRPOTrainer") == 1
     assert trainer.state.log_history[0]["patchswarm/samples"] == 4
-    declared = trainer.rollout_func._callback.publisher.declaration
+    declared = declarer_of(trainer.rollout_func._callback.publisher).declaration
     assert (declared.binding, declared.settings.fp32_head) == (False, True)
 
 
@@ -232,7 +233,7 @@ def test_max_tokens_limits_a_released_scripts_whole_episode(head, server, caplog
 def test_a_released_script_needs_only_the_other_class(head, server, caplog):
     trainer = released(trl_grpo.FleetGRPOTrainer, server, {})
     assert_same(train(trainer), train_on_own_vllm(server, {})[0])
-    assert (trainer.publisher.declaration.binding, head.labels()) == (True, ["step 0", "step 1"])
+    assert (declarer_of(trainer.publisher).declaration.binding, head.labels()) == (True, ["step 0", "step 1"])
     assert "FleetRollout" not in caplog.text
 
 

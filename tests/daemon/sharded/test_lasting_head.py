@@ -31,6 +31,7 @@ from patchswarm.daemon.pki.identity import Identity, write_membership
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.serve.train import seat_in
 from patchswarm.daemon.trainer.errors import LayoutChangedError
+from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token
@@ -171,7 +172,7 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
         state["w"].view(np.uint16)[rng.integers(0, 2_500_001, 3000)] += 1
         save_file(state, tmp_path / "model.safetensors")
         publisher.declare({"max_logprobs": version})
-        assert (publish(), publisher.last.engine_settings) == (version, publisher.declaration.encode())
+        assert (publish(), publisher.last.engine_settings) == (version, declarer_of(publisher).declaration.encode())
         assert version == 1 or publisher.last.patch_bytes < publisher.last.full_bytes / 100
         assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 1
         with host.client.lease("plain", version) as lease:

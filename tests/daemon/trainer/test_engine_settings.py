@@ -17,6 +17,7 @@ from patchswarm.daemon.client.engine_settings import SETTINGS
 from patchswarm.daemon.client.schemas import HoldRequest
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.host_settings import VARIABLE, declare, is_declared
+from patchswarm.daemon.trainer.publisher import declarer_of
 
 TENSORS = {"w": np.arange(64, dtype=np.float32)}
 
@@ -57,8 +58,8 @@ async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_i
             publish(source)
             assert arrived(publisher.flush()) == Declaration(EngineSettings(max_model_len=number), binding=True)
             assert is_declared(publisher)
-        assert arrived(head.rollback("s", 2).version) == publisher.declaration
-        assert arrived(Publisher("s", client=head).publish(TENSORS)) == publisher.declaration
+        assert arrived(head.rollback("s", 2).version) == declarer_of(publisher).declaration
+        assert arrived(Publisher("s", client=head).publish(TENSORS)) == declarer_of(publisher).declaration
         assert "keep the engine settings {'max_model_len': 3}" in caplog.text
         line = ["publish", str(tmp_path), "--stream", "s", "--socket", str(head.socket), "--engine-settings"]
         assert CliRunner().invoke(main, [*line, "dtype=int3"]).exit_code == BadInputError.exit
@@ -89,7 +90,7 @@ async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_i
 def test_a_hook_binds_only_if_the_user_opts_in(monkeypatch, choice, variable, given, binding):
     monkeypatch.setenv(VARIABLE, variable)
     declare(publisher := offline(), choice, {"dtype": "torch.float16", "max_model_len": 0, "model_impl": "auto"})
-    assert publisher.declaration == Declaration(EngineSettings(**given), binding)
+    assert declarer_of(publisher).declaration == Declaration(EngineSettings(**given), binding)
 
 
 def test_a_hook_translates_engine_options_and_names_those_that_cannot_travel(caplog):
@@ -98,11 +99,11 @@ def test_a_hook_translates_engine_options_and_names_those_that_cannot_travel(cap
     publisher = offline(engine_settings={"dtype": "float32"})
     declare(publisher, None, {"dtype": "half"}, engine_kwargs=options | {"tensor_parallel_size": 8})
     expected = EngineSettings(dtype="float32", fp32_head=True, kv_cache_dtype="fp8_e4m3")
-    assert publisher.declaration == Declaration(expected, binding=True)
+    assert declarer_of(publisher).declaration == Declaration(expected, binding=True)
     assert caplog.messages[0].endswith("host: hf_overrides.rope_parameters, trust_remote_code, --generation-config /a")
     del overrides["rope_scaling"]["beta_fast"]
     declare(publisher, None, {}, engine_kwargs=options)
-    assert publisher.declaration.settings.given().items() >= {("rope_type", "yarn"), ("rope_factor", 4)}
+    assert declarer_of(publisher).declaration.settings.given().items() >= {("rope_type", "yarn"), ("rope_factor", 4)}
 
 
 def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
@@ -116,6 +117,22 @@ def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
     publisher = offline(engine_settings={"dtype": "half"}, retry_s=60)
     publisher.client.wait_fleet, publisher.client.fleet = wait_fleet, lambda _: fleet
     assert publisher.wait_fleet(1, hosts=2, timeout_s=600) == "open"
+
+
+def test_a_trainer_hears_of_a_host_without_reports_and_its_name_stays_text(caplog):
+    older = SimpleNamespace(name="a\n\x1b[2J", online=True, gateways=[], warning="settings unchecked")
+    head = SimpleNamespace(name="head", online=True, gateways=[], warning="")
+    publisher = offline(engine_settings={"dtype": "half"})
+    publisher.client.fleet = lambda _: SimpleNamespace(hosts=[head, older])
+    declarer_of(publisher).look()
+    (message,) = caplog.messages
+    assert r"rollouts also go to a\n\x1b[2J, whose engine settings cannot be checked" in message
+
+
+def test_a_subclass_keeps_its_own_attribute_named_declaration():
+    publisher = offline(engine_settings={"dtype": "half"})
+    publisher.declaration = "the user's"
+    assert declarer_of(publisher).declaration == Declaration(EngineSettings(dtype="float16"), binding=True)
 
 
 async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgotten_it(tmp_path, monkeypatch):
