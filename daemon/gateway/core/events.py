@@ -326,7 +326,8 @@ class Described(Event, frozen=True):
             return [effect for each in served for effect in _lose(state, each, why)]
         if model.applied and any(worker.manifest != model.applied.manifest for worker in found.workers):
             model.missed_goal |= bool(model.target) and not how  # a rank does that if a delta shows a mismatch
-            return _lose(state, model, f"the engine has discarded or replaced version {model.applied.version}")
+            why = f"the engine has discarded or replaced version {model.applied.version}"
+            return _lose(state, model, why, flush=not how)
         return []
 
 

@@ -337,7 +337,7 @@ class VersionSwitch:
             await self._loader.update_layout()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             why = f"version {version.version} could not be checked after its load: {error}"
-            self._gate.dispatch(Lost(version.stream, why))
+            self._gate.dispatch(Lost(version.stream, why, flush=True))
 
 
 def _loading(plan: LoadPlan, load: Load) -> contextlib.AbstractContextManager[None]:

@@ -50,3 +50,20 @@ async def test_after_a_late_failure_the_engine_stays_paused_for_the_next_calibra
         status = await gateway.until(lambda status: len(status.moves) == 2)
     assert [each.method for each in status.moves] == ["full", "full"]
     assert (calibrations[0], calibrations[-2:]) == (False, [True, True])
+
+
+@pytest.mark.parametrize("finder", ["calibration", "rank"])
+async def test_prefixes_of_weights_that_were_found_wrong_are_flushed_before_the_reload(
+    serve, head, root, vllm, calibrations, monkeypatch, finder
+):
+    """They are cached under the version that is loaded again, and the flush after a load may be refused."""
+    slow, answers = WeightMap.calibrate, iter([["q"]] if finder == "calibration" else [])
+    monkeypatch.setattr(WeightMap, "calibrate", lambda *args, **options: slow(*args, **options) or next(answers, []))
+    await head.publish(host.STREAM, save(root / "1", weights(1)))
+    async with serve() as gateway:
+        if finder == "rank":
+            await gateway.until(lambda status: status.layout is not None)
+            vllm.workers[1].forget()
+        await gateway.until(lambda status: len(status.moves) == 2)
+    paths = [path for path, _ in vllm.calls if path in {"/pause", "/resume", "/reset_prefix_cache"}]
+    assert paths[-5:-2] == ["/resume", "/reset_prefix_cache", "/pause"]
