@@ -61,6 +61,7 @@ KINDS: Final = (
     # Chunks are named by their hash, so only the patch records say which belong to a stream.
     StateKind(name="chunks", paths=("chunks",)),
     StateKind(name="pins", paths=("pins",), stream_paths=("pins/{stream}",), irreplaceable=True),
+    StateKind(name="held versions of slots in RAM", paths=(".held",), stream_paths=(".held/{stream}",)),
     StateKind(name="share records and spools", paths=("shares",), stream_paths=("shares/{stream}",)),
     StateKind(name="undo journal overflow", paths=(".undo-*",), stream_paths=(".undo-{stream}",)),
     # It may be kept outside the home, so a watcher itself notices that its stream was deleted.

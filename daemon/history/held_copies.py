@@ -10,6 +10,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +19,8 @@ import structlog
 from ...storage.errors import LeaseGoneError, StorageError
 from ...storage.files import Files, remove_tree
 from ...storage.pins import PinStore, VersionId
+from ...storage.slots.disk.root import SlotDirectory
+from ...storage.space import Space
 from ..client.schemas import LeaseInfo, TensorSums
 from ..replica.replica import Replica
 from ..runtime.threads import finish
@@ -27,6 +30,7 @@ from .service import History
 _log: Final = structlog.get_logger(__name__)
 
 LEASE_PREFIX: Final = "held-"
+_FOLDER: Final = ".held"
 _SUMS: Final = "sums.json"
 _FRESH_S: Final = 3600.0
 """A copy whose files look untouched is hashed again for a reader after this long."""
@@ -35,6 +39,20 @@ _FRESH_S: Final = 3600.0
 def fields_of(version: VersionId) -> dict[str, Any]:
     """Return the fields by which the API describes a version."""
     return msgspec.structs.asdict(version) | {"manifest": version.manifest.hex()}
+
+
+class HeldStore(PinStore):
+    """The copies of all streams. They lie beside the slots, or in the home if a reboot would take only the slots."""
+
+    def __init__(self, slot_dir: SlotDirectory, home: Path, space: Space) -> None:
+        self.outlasts_slots = slot_dir.in_memory and not Files().is_in_memory(home)
+        is_in_home = self.outlasts_slots or any((home / _FOLDER).glob("*/*"))  # the slots may have left RAM since
+        self.place, self._space = home if is_in_home else slot_dir.path, space
+        super().__init__(self.place / _FOLDER)
+
+    def free_bytes(self) -> int:
+        """Return the space for copies that nobody has reserved."""
+        return self._space.free_bytes(self.place)
 
 
 class HeldCopies:

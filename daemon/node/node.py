@@ -46,6 +46,7 @@ from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
+from ..history.held_copies import HeldStore
 from ..history.service import History
 from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
@@ -211,7 +212,7 @@ class Node:
         self.driver.swarm.expiry.needs_before = retention.needs_before
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
         pins = PinStore(chunks.with_name("pins"))
-        self._held_copies = PinStore(config.storage.slot_dir / ".held")
+        self._held_copies = HeldStore(slot_dir, chunks.parent, space)
         pin_mirror = PinMirror(self.driver, pins, space)
         self._mirroring = MirrorService(
             config.mirror,
@@ -251,6 +252,7 @@ class Node:
         )
         holds = self.service.holds
         hosts.stored_holds = lambda stream: holds[stream].describe() if stream in holds else []
+        self.driver.swarm.expiry.held = lambda stream: holds[stream].spans() if stream in holds else []
         builder = CheckoutBuilder(context, retention, space, config)
         catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
         self._history = History(

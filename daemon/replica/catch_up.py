@@ -50,12 +50,11 @@ class HeldVersion:
     order: Order
     manifest: bytes
     copy: Order | None
-    has_room: bool
 
     def needs(self, patch: Transition) -> bool:
         """Return whether a patch must stay for this version, even on a full disk."""
         is_between = self.copy < patch.order <= self.order if self.copy else patch.order > self.order
-        return self.has_room and is_between and patch.kind is Route.STEP
+        return is_between and patch.kind is Route.STEP
 
 
 class CatchUp:

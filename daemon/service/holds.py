@@ -3,6 +3,7 @@
 Invariant: a held version can be made from what is on this host. It is in the slot or pending, or a short chain of
 steps leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a copy.
 A hold is refused without room for that copy. If the room is gone when it is needed, the build waits.
+A publish must not wait and a reboot cannot, so no hold depends on a head's slot or on one in RAM.
 
 Locking: everything runs on the event loop. One lock covers the records and the copies, and follows the build lock.
 """
@@ -22,18 +23,20 @@ from msgspec.structs import replace
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.chain.two_way_paths import Move
 from ...protocol.errors import ProtocolError
+from ...protocol.gossip.window import Order
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.catalog.database import Catalog
 from ...storage.errors import NoSpaceError, StorageError
 from ...storage.patch.replay import is_reversible
-from ...storage.pins import PinStore, VersionId
+from ...storage.pins import VersionId
+from ...storage.space import DISK_SHARE
 from ..client.errors import InvalidRequestError, LocalError, UnknownVersionError
-from ..client.schemas import HoldInfo, HoldRequest, LeaseInfo, VersionInfo
+from ..client.schemas import TRIAL_SUFFIX, HoldInfo, HoldRequest, LeaseInfo, VersionInfo
 from ..config.units import format_size
-from ..history.held_copies import HeldCopies, fields_of
+from ..history.held_copies import HeldCopies, HeldStore, fields_of
 from ..history.service import History
 from ..net.driver import SwarmDriver
-from ..replica.building.patch_reader import chunk_readers
+from ..replica.building.patch_reader import chunk_names, chunk_readers
 from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
 from ..replica.on_demand import MIN_PENDING_BYTES
 from ..replica.replica import Replica
@@ -50,8 +53,6 @@ _UNKNOWN: Final = b"?"
 """Stands for a version from which no steps lead back."""
 _LOOK_S: Final = 5.0
 _RETRY_S: Final = 30.0
-_TRIAL: Final = ".next"
-"""Ends the name under which a version is kept until all hosts of an engine have agreed to it."""
 _TRIAL_S: Final = 6 * 3600.0
 _FAILURES: Final = (LocalError, StorageError, ProtocolError, OSError)
 
@@ -73,11 +74,11 @@ class StreamHolds:
     """One stream's holds, by the name of their holder. `run` is its task."""
 
     def __init__(
-        self, replica: Replica, driver: SwarmDriver, catalog: Catalog, history: History, store: PinStore
+        self, replica: Replica, driver: SwarmDriver, catalog: Catalog, history: History, store: HeldStore
     ) -> None:
         self._replica, self._driver, self._catalog, self._history = replica, driver, catalog, history
         self._stream, self._key = replica.stream, f"holds/{replica.stream}"
-        self.copies = HeldCopies(replica, history, store)
+        self._store, self.copies = store, HeldCopies(replica, history, store)
         self._records = msgspec.json.decode(catalog.get(self._key) or b"{}", type=dict[str, _Record])
         self._failures: dict[str, tuple[Exception, float]] = {}  # with the time of the next try
         self._reversible: dict[bytes, bool] = {}  # by publish ID
@@ -115,6 +116,12 @@ class StreamHolds:
         """Return the held version with this number."""
         return next((each.target for each in self._records.values() if each.target and each.version == version), None)
 
+    def spans(self) -> list[tuple[Order, Order]]:
+        """Return the first and last version of each chain that stands in for a copy. Their records must stay."""
+        newest = self._replica.slots.mark.committed()
+        chained = (each for each in self._replica.rebuilds.catch_up.held if each.copy != each.order)
+        return [(each.copy, each.order) if each.copy else (each.order, newest) for each in chained]
+
     async def put(self, name: str, request: HoldRequest) -> None:
         """Set, move or release a hold. Raises UnknownVersionError or StorageError, and then changes nothing."""
         async with self._lock:
@@ -138,13 +145,19 @@ class StreamHolds:
         if record.target and self.copies.path(record.target):
             return
         size_bytes = record.target.size_bytes if record.target else latest.size if latest else 0
-        staying = [record, *(each for holder, each in records.items() if holder != name.removesuffix(_TRIAL))]
+        staying = [record, *(each for holder, each in records.items() if holder != name.removesuffix(TRIAL_SUFFIX))]
         unused = set(self.copies.stored) - {one for each in staying for one in (each.target, each.copy)}
-        free_bytes = await asyncio.to_thread(self._replica.slots.free_bytes) + sum(each.size_bytes for each in unused)
-        if free_bytes < size_bytes:
+        await self._require_free(size_bytes, sum(each.size_bytes for each in unused))
+
+    async def _require_free(self, size_bytes: int, freed_bytes: int = 0) -> None:
+        """Raise NoSpaceError unless a copy fits, and leaves a head the room that its publishes need."""
+        free_bytes = await asyncio.to_thread(self._store.free_bytes) + freed_bytes
+        spare_bytes = int(DISK_SHARE * size_bytes) if self._replica.is_on_head else 0
+        if free_bytes < size_bytes + spare_bytes:
+            spare = f" beside {format_size(spare_bytes)} for this head's publishes" if spare_bytes else ""
             raise NoSpaceError(
-                f"a held version needs room for a copy of {format_size(size_bytes)}, but storage.slot_dir has "
-                f"{format_size(free_bytes)} free: free some space, or hold another host"
+                f"a held version needs room for a copy of {format_size(size_bytes)}{spare}, but {self._store.place} "
+                f"has {format_size(free_bytes)} free: free some space, or hold another host"
             )
 
     async def rename(self, old: str, new: str) -> None:
@@ -197,7 +210,7 @@ class StreamHolds:
         """A failure is reported and tried again."""
         records = {name: each for name, each in self._records.items() if each.deleted >= self._deleted}
         if time.monotonic() > self._put_s + _TRIAL_S:  # its gateway was killed during the call
-            records = {name: each for name, each in records.items() if not name.endswith(_TRIAL)}
+            records = {name: each for name, each in records.items() if not name.endswith(TRIAL_SUFFIX)}
         with contextlib.ExitStack() as kept, going_on("holds not saved"):
             for name, record in records.items():
                 before, retry_s = self._failures.get(name, (None, 0.0))
@@ -228,13 +241,9 @@ class StreamHolds:
             await self.copies.keep_only({one for each in records.values() for one in (each.target, each.copy) if one})
 
     def _tell_retention(self) -> None:
-        """A head that has no room for a copy must not fill up with steps instead, because training would stop."""
-        cramped = {name for name in self._records if self._replica.is_on_head and self._write_failure(name)}
         self._replica.rebuilds.catch_up.held = [
-            HeldVersion(
-                each.target.order, each.target.manifest, each.copy.order if each.copy else None, name not in cramped
-            )
-            for name, each in self._records.items()
+            HeldVersion(each.target.order, each.target.manifest, each.copy.order if each.copy else None)
+            for each in self._records.values()
             if each.target
         ]
 
@@ -248,23 +257,42 @@ class StreamHolds:
         slot, order = coming or base.manifest, base.order
         if manifest := view.manifest(coming):
             order = manifest.epoch, manifest.version
-        if (target := await self._find(record, max(newest, order))) is None:
+        trusts_slot = not (replica.is_on_head or self._store.outlasts_slots)
+        target = await self._find(record, max(newest, order))
+        if target is None or (not trusts_slot and newest < target.order == order):  # it is copied once it is built
             return record
+        before = record.target, record.copy
         record = replace(record, target=target, copy=target, engine_settings=self._declared(target))
         if self.copies.path(target):
             return record
         is_pending = target.order > order and any(step.target == target.manifest for step in replica.pending.steps)
-        if target.manifest == slot or (is_pending and slot != _UNKNOWN):
+        if trusts_slot and (target.manifest == slot or (is_pending and slot != _UNKNOWN)):
             return replace(record, copy=None)
         paths = replica.reader.paths_to(target.manifest)
         recent = [each for each in self.copies.stored if view.lag(self._stream, each.order).versions <= 2 * MAX_STEPS]
-        for copy in None, *filter(self.copies.path, recent):
+        for copy in *([None] if trusts_slot else []), *filter(self.copies.path, recent):
             with contextlib.suppress(StorageError, ProtocolError):
                 path = paths.path(copy.manifest if copy else slot)
                 if await self._will_do(path, target, kept, backward=copy is None) and target.epoch == order[0]:
+                    if copy and before != (target, copy):
+                        await self._sync(path)
                     return replace(record, copy=copy)
+        if replica.is_on_head:
+            await self._require_free(target.size_bytes)
         await self.copies.provide(target)
         return record
+
+    async def _sync(self, path: Sequence[Move]) -> None:
+        """Make the steps after a copy as durable as the copy."""
+        store, first = self._replica.store, await self._replica.reader.patches.patch_to(path[0].start)
+
+        def sync() -> None:
+            metadata = (name for part in first.parts for ref in part.blobs for name, _ in ref.chunks)
+            steps = (name for move in path for name in chunk_names(store, move.patch))
+            store.sync({*filter(store.has, metadata), *steps})
+
+        await finish(asyncio.to_thread(sync))
+        await self._driver.persist()
 
     async def _find(self, record: _Record, newest: tuple[int, int]) -> VersionId | None:
         """Return the version that a hold's number means, or None if that is yet to come."""

@@ -208,7 +208,7 @@ async def test_without_room_a_hold_is_refused_or_the_files_wait_for_its_copy(roo
         await fleet.start()
         await fleet.serving(1)
         with monkeypatch.context() as patch:
-            patch.setattr(replica.slots, "free_bytes", lambda: 100)
+            patch.setattr(holds.HeldStore, "free_bytes", lambda _: 100)
             answer = await fleet.call(1)
         assert (answer.status, b"room for a copy" in answer.body) == (409, True)
         assert not fleet.member.node.service.status(host.STREAM).holds

@@ -1,0 +1,140 @@
+"""A daemon keeps a held version through a full disk, its own publishes and a reboot."""
+
+import asyncio
+import random
+import shutil
+import tempfile
+import threading
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import numpy as np
+import pytest
+from daemon.single import Single, head_of, member_of, until
+from msgspec.structs import replace
+from safetensors.numpy import save_file
+
+from patchswarm.daemon.history.checkout import CheckoutBuilder
+from patchswarm.daemon.replica import catch_up, on_demand
+from patchswarm.daemon.service import holds
+from patchswarm.protocol.chain import snapshot_policy
+from patchswarm.protocol.gossip import state
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.space import Space
+
+STREAM = "policy"
+SIZE_BYTES = 1 << 16
+
+
+@pytest.fixture(autouse=True)
+def short_window(monkeypatch):
+    monkeypatch.setattr(state, "WINDOW", 6)
+    monkeypatch.setattr(snapshot_policy, "_FAR", 3)
+    monkeypatch.setattr(holds, "MAX_STEPS", 2)
+    monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
+    monkeypatch.setattr(catch_up, "MAX_PENDING_STEPS", 3)
+
+
+async def publish(root, head, versions, follower=None):
+    for version in versions:
+        weights = np.frombuffer(bytearray(random.Random(0).randbytes(SIZE_BYTES)), np.int16)
+        weights[:version] += 1
+        (folder := root / str(version)).mkdir()
+        save_file({"weight": weights}, folder / "model.safetensors")
+        await head.publish(STREAM, folder)
+        if follower:
+            await until(lambda: STREAM in follower.node.replicas)
+            assert await follower.node.service.wait(STREAM, version, 20)
+
+
+async def hold(host, version):
+    await host.node.service.hold(STREAM, "engine", holds.HoldRequest(version=version))
+
+
+async def assert_gives(root, host, version):
+    lease = await host.node.service.lease(STREAM, version, 60)
+    files = [Path(folder, "model.safetensors") for folder in (lease.path, root / str(version))]
+    assert files[0].read_bytes() == files[1].read_bytes()
+    await host.node.service.release(STREAM, lease.lease)
+
+
+async def until_expired(host, version):
+    def has_expired():
+        host.driver.swarm.expiry.tick()
+        return all(each.version != version for each in host.driver.swarm.gossip.manifests.values())
+
+    await until(has_expired, 20)
+
+
+@pytest.mark.parametrize("source", ["slot", pytest.param("copy", marks=pytest.mark.extended)])
+async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_version(root, source, monkeypatch):
+    async with head_of(root) as head, member_of(head, root, rebuild="on_demand", slots=1, min_interval_s=0.0) as host:
+        await publish(root, head, [1, 2, 3, 4], host)
+        await assert_gives(root, host, 4)
+        if source == "copy":
+            await hold(host, 2)
+            await assert_gives(root, host, 2)
+        await hold(host, 3)
+        with monkeypatch.context() as patch:
+            patch.setattr(holds.History, "copy", AsyncMock(side_effect=NoSpaceError("the disk is full")))
+            if source == "copy":
+                patch.setattr(holds.StreamHolds, "_can_undo", lambda *_: False)
+            await publish(root, head, range(5, 14), host)
+            await until_expired(head, 3)
+            await until_expired(host, 1)
+            assert "the disk is full" in host.node.service.status(STREAM).holds[0].problem
+        await assert_gives(root, host, 3)
+        await assert_gives(root, host, 13)
+        await until_expired(host, 3)
+
+
+async def test_a_head_copies_a_held_version_at_once_and_goes_on_publishing(root, monkeypatch):
+    copying, published, materialize = threading.Event(), threading.Event(), CheckoutBuilder._materialize
+
+    def slowly(*arguments):
+        copying.set()
+        assert published.wait(20)
+        return materialize(*arguments)
+
+    async with head_of(root, baseline="auto") as head:
+        await publish(root, head, [1])
+        monkeypatch.setattr(CheckoutBuilder, "_materialize", slowly)
+        holding = asyncio.create_task(hold(head, 1))
+        await until(lambda: copying.is_set() or holding.done())
+        await publish(root, head, [2, 3])
+        published.set()
+        await holding
+        with monkeypatch.context() as patch:
+            patch.setattr(holds.History, "copy", AsyncMock(side_effect=NoSpaceError("the disk is full")))
+            await publish(root, head, range(4, 12))
+            await until_expired(head, 1)
+        await assert_gives(root, head, 1)
+
+
+async def test_a_head_refuses_a_hold_that_would_take_the_room_of_its_publishes(root, head, monkeypatch):
+    await publish(root, head, [1])
+    monkeypatch.setattr(Space, "free_bytes", lambda *_: 2 * SIZE_BYTES)
+    for version in 1, 2:
+        with pytest.raises(NoSpaceError, match="for this head's publishes"):
+            await hold(head, version)
+    assert not head.node.service.status(STREAM).holds
+
+
+async def test_a_held_version_outlasts_slots_in_ram_without_any_peer(root, head, monkeypatch):
+    async with member_of(head, root, retain_versions=1) as host:
+        home, config = host.home, host.config
+    with tempfile.TemporaryDirectory(dir=root) as memory:
+        monkeypatch.setattr("patchswarm.storage.files.Files.is_in_memory", lambda _, path: path.is_relative_to(memory))
+        config = replace(config, storage=replace(config.storage, slot_dir=Path(memory, "slots")))
+        async with Single(home, config).running() as host:
+            await publish(root, head, [1], host)
+            await hold(host, 2)
+            await publish(root, head, [2, 3], host)
+            await hold(host, 3)
+            await host.node._chores._retention.shrink(host.node.replicas[STREAM])
+        await head.stop()
+        shutil.rmtree(config.storage.slot_dir)
+        async with Single(home, config).running() as host:
+            await until(lambda: STREAM in host.node.replicas and not holds.uncounted(host.driver, STREAM))
+            await assert_gives(root, host, 3)
+            assert host.node.service.status(STREAM).holds[0].target.version == 3
