@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -10,7 +11,7 @@ from typing import Final
 from ...protocol.errors import MessageError
 from ...protocol.wire.reports import MAX_TEXT
 from ...protocol.wire.serialization import pack, unpack
-from .engine_settings import SETTINGS, Declaration, Value, flag_of
+from .engine_settings import OVERRIDES, SETTINGS, Declaration, Value, flag_of, option_words, split_overrides
 
 COMPARED: Final = (
     *("logprobs_mode", "sampling_defaults", "dtype", "max_model_len", "fp32_head", "fp32_router", "kv_cache_dtype"),
@@ -51,30 +52,34 @@ class ActualSettings:
     def contradiction(self, declaration: Declaration) -> str:
         """Name the flags that contradict a declaration, or return ""."""
         given, names = declaration.settings.given(), declaration.settings.contradicted_by(self.beside(declaration))
-        wanted = ", ".join(self.flag(name, given[name]) for name in names)
-        found = ", ".join(self.flag(name, self.values[name]) for name in names)
+        wanted = self.flags({name: given[name] for name in names})
+        found = self.flags({name: self.values[name] for name in names})
         return wanted and f"the stream declares {wanted}, but the engine has {found}"
 
     def surplus(self, declaration: Declaration) -> str:
         """Name the undeclared flags that change what the model computes, or return ""."""
         given = declaration.settings.given()
-        flags = ", ".join(
-            self.flag(name, self.values[name])
+        extra = {
+            name: self.values[name]
             for name, plain in _PLAIN.items()
             if name not in given and self.values.get(name, plain) != plain and (name, plain) not in self.equivalents
-        )
-        return flags and f"the engine has {flags}, which the stream does not declare"
+        }
+        return f"the engine has {self.flags(extra)}, which the stream does not declare" if extra else ""
 
     def gap(self, declaration: Declaration) -> str:
         """Say which declared settings cannot be checked, or return ""."""
         if not self.values:
             return "the engine does not report its settings" + (self.hint and f": {self.hint}")
         given, known = declaration.settings.given().items(), self.beside(declaration)
-        if flags := [
-            self.flag(name, each) for name, each in given if name not in known and SETTINGS[name].on(self.engine)
-        ]:
-            return f"the engine does not report whether it has {', '.join(flags)}" + (self.hint and f": {self.hint}")
+        if missing := {name: each for name, each in given if name not in known and SETTINGS[name].on(self.engine)}:
+            return f"the engine does not report whether it has {self.flags(missing)}" + (self.hint and f": {self.hint}")
         return f"this host's release does not know {', '.join(declaration.unknown)}" if declaration.unknown else ""
+
+    def flags(self, values: Mapping[str, Value]) -> str:
+        """Spell values as this engine's options. Overrides share one, because an engine reads only the last."""
+        entries, others = split_overrides(self.engine, values)
+        last = [shlex.join(option_words(OVERRIDES[self.engine], entries))] if entries else []
+        return ", ".join([*(self.flag(name, value) for name, value in others.items()), *last])
 
     def flag(self, name: str, value: Value) -> str:
         """Spell a value as this engine's option."""

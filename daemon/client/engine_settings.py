@@ -277,6 +277,19 @@ def flag_of(engine: str, name: str, value: Value) -> str:
     return f"{spelling.name}={word}" if spelling.is_variable else shlex.join(option_words(spelling.name, word))
 
 
+def split_overrides(engine: str, values: Mapping[str, Value]) -> tuple[dict[str, Any], dict[str, Value]]:
+    """Return the JSON object for the engine's option in `OVERRIDES`, and the values that are not in it."""
+    entries, others = dict[str, Any](), dict[str, Value]()
+    for name, value in values.items():
+        spelling = SETTINGS[name].on(engine) if name in SETTINGS else None
+        if spelling and spelling.path and (written := spelling.written(value)):
+            key = spelling.path[0]
+            entries[key] = entries[key] | written[key] if key in entries else written[key]
+        else:
+            others[name] = value
+    return entries, others
+
+
 def option_words(option: str, written: Any) -> list[str]:
     """Return an option's command-line arguments for a result of `Spelling.written`."""
     return [option] if written is True else [option, written if isinstance(written, str) else json.dumps(written)]

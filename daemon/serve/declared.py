@@ -13,7 +13,8 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from ...protocol.backoff import doubled
-from ..client.engine_settings import SETTINGS, Declaration, Rule, Value, flag_of
+from ..client.actual_settings import ActualSettings
+from ..client.engine_settings import SETTINGS, Declaration, Rule, Value
 
 _RETRY_S: Final = 60.0
 _MAX_RETRY_S: Final = 4 * 3600.0
@@ -91,7 +92,7 @@ class DeclaredStarts:
 
     def flags(self, values: Mapping[str, Value]) -> str:
         """Return settings in the engine's spelling, for a message."""
-        return ", ".join(flag_of(self._engine, name, value) for name, value in values.items())
+        return ActualSettings(self._engine).flags(values)
 
     def _wanted(self, declaration: Declaration, fixed: Collection[str]) -> dict[str, Value]:
         return {

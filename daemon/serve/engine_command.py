@@ -16,7 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in
+from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, updatable_options
 from ..engines.vllm.releases import needed_options
@@ -122,16 +122,15 @@ class EngineCommand:
 
     def declaring(self, settings: Mapping[str, Value]) -> EngineCommand:
         """Return the command with those of these settings that are not `fixed`."""
-        options, variables, entries = [], {}, dict[str, Any]()
-        for name, value in settings.items():
+        free = {name: value for name, value in settings.items() if name not in self.fixed}
+        entries, others = split_overrides(self.kind, free)
+        options, variables = [], {}
+        for name, value in others.items():
             spelling = SETTINGS[name].on(self.kind)
-            if spelling is None or name in self.fixed or (written := spelling.written(value)) is None:
+            if spelling is None or (written := spelling.written(value)) is None:
                 continue
             if spelling.is_variable:
                 variables[spelling.name] = written
-            elif spelling.path:
-                key = spelling.path[0]
-                entries[key] = entries[key] | written[key] if key in entries else written[key]
             else:
                 options += option_words(spelling.name, written)
         if self._dotted:  # vLLM then ignores the plain option

@@ -6,6 +6,7 @@ import pytest
 from support import stand_in_engine
 
 from patchswarm import Declaration, EngineSettings
+from patchswarm.daemon.client.actual_settings import ActualSettings
 from patchswarm.daemon.serve.declared import DeclaredStarts
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
@@ -49,6 +50,17 @@ def test_overrides_are_merged_and_the_hosts_variables_stand(command, monkeypatch
     made = command("--hf_overrides", '{"a": 1}').declaring(settings)
     assert json.loads(made.arguments[-1]) == {"a": 1, "rope_parameters": {"rope_type": "yarn", "factor": 4.0}}
     assert made.environment().items() >= {("VLLM_BATCH_INVARIANT", "1"), ("VLLM_USE_DEEP_GEMM", "1")}
+
+
+def test_messages_name_the_overrides_as_one_option_because_an_engine_reads_only_the_last():
+    settings = {"fp32_head": True, "rope_type": "yarn", "rope_factor": 4.0}
+    flags = "--enable-fp32-lm-head, --json-model-override-args "
+    flags += """'{"rope_parameters": {"rope_type": "yarn", "factor": 4.0}}'"""
+    plain = ActualSettings("sglang", {"fp32_head": False, "rope_type": "unset", "rope_factor": "unset"})
+    assert f"declares {flags}, but" in plain.contradiction(bound(**settings))
+    assert f"has {flags}, which" in ActualSettings("sglang", settings).surplus(bound())
+    assert ActualSettings("sglang", {"dtype": "float16"}).gap(bound(**settings)).endswith(flags)
+    assert DeclaredStarts("sglang").flags(settings) == flags
 
 
 @pytest.mark.parametrize(
