@@ -48,7 +48,20 @@ class HeldStore(PinStore):
         self.outlasts_slots = slot_dir.in_memory and not Files().is_in_memory(home)
         is_in_home = self.outlasts_slots or any((home / _FOLDER).glob("*/*"))  # the slots may have left RAM since
         self.place, self._space = home if is_in_home else slot_dir.path, space
+        self._beside_slots = slot_dir.path / _FOLDER
+        if self._beside_slots.is_symlink():  # the home may have moved
+            self._beside_slots.unlink()
         super().__init__(self.place / _FOLDER)
+
+    def path_for_engines(self, version: VersionId) -> str:
+        """Return a copy's path below the slot directory. The hosts of one engine share that, but not the home's."""
+        files, link = self.files_of(version), self._beside_slots
+        if link != self._root and not link.is_symlink():
+            try:
+                link.symlink_to(self._root.absolute())
+            except OSError:
+                return str(files)
+        return str(link / files.relative_to(self._root))
 
     def free_bytes(self) -> int:
         """Return the space for copies that nobody has reserved."""
@@ -58,7 +71,7 @@ class HeldStore(PinStore):
 class HeldCopies:
     """One stream's copies. Used on the event loop."""
 
-    def __init__(self, replica: Replica, history: History, store: PinStore) -> None:
+    def __init__(self, replica: Replica, history: History, store: HeldStore) -> None:
         self._replica, self._history, self._store = replica, history, store
         self.stored = store.list(replica.stream)
         self._hashed: dict[VersionId, tuple[float, object]] = {}  # when, and the files' metadata then
@@ -67,7 +80,8 @@ class HeldCopies:
 
     def path(self, version: VersionId) -> str | None:
         """Return the directory of a version's copy, unless it has none or that is damaged."""
-        return str(self._store.files_of(version)) if version in self.stored and version not in self._damaged else None
+        is_usable = version in self.stored and version not in self._damaged
+        return self._store.path_for_engines(version) if is_usable else None
 
     def suspect(self) -> None:
         """Have every copy hashed before its next lease."""
@@ -130,7 +144,7 @@ class HeldCopies:
             with contextlib.suppress(FileNotFoundError):
                 if version not in self._damaged and lease.startswith(self._prefix(version)):
                     self._leases[lease] = version, time.monotonic() + ttl_s
-                    path, expires_at = str(self._store.files_of(version)), time.time() + ttl_s
+                    path, expires_at = self._store.path_for_engines(version), time.time() + ttl_s
                     return LeaseInfo(**fields_of(version), lease=lease, path=path, proven=True, expires_at=expires_at)
         raise LeaseGoneError(f"the copy under lease {lease[:80]} was deleted or damaged")
 

@@ -80,7 +80,7 @@ from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
 from ..service import served_streams
 from ..service.fleet_service import FleetService
-from ..service.holds import StreamHolds
+from ..service.holds import StreamHolds, is_held
 from ..service.node_service import NodeService
 from ..service.patch_info import PatchInspector
 from ..service.stream_lifecycle import StreamLifecycle
@@ -396,7 +396,7 @@ class Node:
             slots.prefer_one()
         slots.is_only_copy = self.publisher.is_head_of(stream)  # until its chain has been counted
         if not (self._is_head or slots.on_demand):  # `open` may undo an interrupted update, and must sync that
-            slots.is_only_copy = is_sharded(self.driver.swarm.gossip, stream)
+            slots.is_only_copy = is_sharded(self.driver.swarm.gossip, stream) or is_held(self._catalog, stream)
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None

@@ -4,6 +4,7 @@ Invariant: a held version can be made from what is on this host. It is in the sl
 steps leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a copy.
 A hold is refused without room for that copy. If the room is gone when it is needed, the build waits.
 A publish must not wait and a reboot cannot, so no hold depends on a head's slot or on one in RAM.
+Any other slot is synced while there is a hold, and so are the steps.
 
 Locking: everything runs on the event loop. One lock covers the records and the copies, and follows the build lock.
 """
@@ -20,6 +21,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.chain.two_way_paths import Move
 from ...protocol.errors import ProtocolError
@@ -70,6 +72,15 @@ class _Record(msgspec.Struct, frozen=True):
     """What the target declares. A hold outlasts the version's manifest."""
 
 
+def _stored(catalog: Catalog, stream: str) -> dict[str, _Record]:
+    return msgspec.json.decode(catalog.get(f"holds/{stream}") or b"{}", type=dict[str, _Record])
+
+
+def is_held(catalog: Catalog, stream: str) -> bool:
+    """Return whether a stream has a stored hold."""
+    return any(each.version is not None for each in _stored(catalog, stream).values())
+
+
 class StreamHolds:
     """One stream's holds, by the name of their holder. `run` is its task."""
 
@@ -79,9 +90,11 @@ class StreamHolds:
         self._replica, self._driver, self._catalog, self._history = replica, driver, catalog, history
         self._stream, self._key = replica.stream, f"holds/{replica.stream}"
         self._store, self.copies = store, HeldCopies(replica, history, store)
-        self._records = msgspec.json.decode(catalog.get(self._key) or b"{}", type=dict[str, _Record])
+        self._records = _stored(catalog, replica.stream)
         self._failures: dict[str, tuple[Exception, float]] = {}  # with the time of the next try
         self._reversible: dict[bytes, bool] = {}  # by publish ID
+        self._synced: dict[bytes, Transition] = {}  # likewise
+        self._began_syncing = False
         self._building, self._put_s = b"", time.monotonic()
         self._lock, self._used = asyncio.Lock(), asyncio.Event()
         replica.before_build = self._before_build
@@ -138,6 +151,23 @@ class StreamHolds:
                 self._failures.pop(name, None)
                 self._put_s = time.monotonic()
                 await self._save(records)
+        await self._sync_slots()
+
+    async def _sync_slots(self) -> None:
+        """Have a host that otherwise relies on its peers after a power cut sync its slots while it has a hold."""
+        replica, slots = self._replica, self._replica.slots
+        if replica.on_demand or replica.is_on_head or self._store.outlasts_slots:
+            return
+        if all(each.version is None for each in self._records.values()):
+            if self._began_syncing:
+                slots.is_only_copy, self._began_syncing = is_sharded(self._driver.swarm.gossip, self._stream), False
+        elif not slots.is_only_copy:
+            async with replica.building_lock:
+                self._began_syncing = True
+                with going_on("the slot of a held version was not synced"):  # the next commit syncs it
+                    await finish(asyncio.to_thread(slots.secure))
+                    if base := replica.pending.base():
+                        await replica.sync_metadata(base.manifest)
 
     async def _require_room(self, name: str, records: dict[str, _Record]) -> None:
         """Raise NoSpaceError unless a new hold's copy fits. An engine that crashes would need it at once."""
@@ -186,6 +216,7 @@ class StreamHolds:
             async with self._lock:
                 if not uncounted(self._driver, self._stream):  # after a start, stored steps would seem to be missing
                     await self._tend()
+            await self._sync_slots()
 
     async def _before_build(self, manifest: bytes | None) -> None:
         """Raises StorageError if the build has to wait for a copy."""
@@ -241,11 +272,17 @@ class StreamHolds:
             await self.copies.keep_only({one for each in records.values() for one in (each.target, each.copy) if one})
 
     def _tell_retention(self) -> None:
-        self._replica.rebuilds.catch_up.held = [
+        held = self._replica.rebuilds.catch_up.held = [
             HeldVersion(each.target.order, each.target.manifest, each.copy.order if each.copy else None)
             for each in self._records.values()
-            if each.target
+            if each.target and (each.copy or not self._is_left_behind(each.target))
         ]
+        self._synced = {name: step for name, step in self._synced.items() if any(each.needs(step) for each in held)}
+
+    def _is_left_behind(self, target: VersionId) -> bool:
+        """Builds do not wait for a version that is lost, so its steps and records would pile up without end."""
+        base, since = self._replica.pending.base(), self._driver.swarm.gossip.versions_since
+        return base is not None and since(self._stream, target.order) - since(self._stream, base.order) > 3 * MAX_STEPS
 
     async def _secured(self, record: _Record, kept: contextlib.ExitStack, coming: bytes = b"") -> _Record:
         """Return a record whose version can be made here, also once the slot has the version `coming`."""
@@ -261,7 +298,6 @@ class StreamHolds:
         target = await self._find(record, max(newest, order))
         if target is None or (not trusts_slot and newest < target.order == order):  # it is copied once it is built
             return record
-        before = record.target, record.copy
         record = replace(record, target=target, copy=target, engine_settings=self._declared(target))
         if self.copies.path(target):
             return record
@@ -274,25 +310,27 @@ class StreamHolds:
             with contextlib.suppress(StorageError, ProtocolError):
                 path = paths.path(copy.manifest if copy else slot)
                 if await self._will_do(path, target, kept, backward=copy is None) and target.epoch == order[0]:
-                    if copy and before != (target, copy):
-                        await self._sync(path)
+                    await self._sync(path, copy or target)
                     return replace(record, copy=copy)
         if replica.is_on_head:
             await self._require_free(target.size_bytes)
         await self.copies.provide(target)
         return record
 
-    async def _sync(self, path: Sequence[Move]) -> None:
-        """Make the steps after a copy as durable as the copy."""
-        store, first = self._replica.store, await self._replica.reader.patches.patch_to(path[0].start)
+    async def _sync(self, path: Sequence[Move], oldest: VersionId) -> None:
+        """Make a chain's steps durable, and the metadata of its oldest version."""
+        if not (new := {move.patch.attempt: move.patch for move in path if move.patch.attempt not in self._synced}):
+            return
+        store, first = self._replica.store, await self._replica.reader.patches.patch_to(oldest.manifest)
 
         def sync() -> None:
             metadata = (name for part in first.parts for ref in part.blobs for name, _ in ref.chunks)
-            steps = (name for move in path for name in chunk_names(store, move.patch))
+            steps = (name for step in new.values() for name in chunk_names(store, step))
             store.sync({*filter(store.has, metadata), *steps})
 
         await finish(asyncio.to_thread(sync))
         await self._driver.persist()
+        self._synced |= new
 
     async def _find(self, record: _Record, newest: tuple[int, int]) -> VersionId | None:
         """Return the version that a hold's number means, or None if that is yet to come."""

@@ -15,6 +15,7 @@ from daemon.single import Single, head_of, member_of, until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
+from patchswarm.daemon.gateway.proxy import hold_control
 from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
@@ -227,7 +228,7 @@ async def test_without_room_a_hold_is_refused_or_the_files_wait_for_its_copy(roo
         await fleet.serving(1)
 
 
-async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm):
+async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm, monkeypatch):
     async with fleet_of(root, vllm) as fleet:
         await fleet.commit(2, 3, config={"rms_norm_eps": 0.2})
         await fleet.start()
@@ -237,6 +238,21 @@ async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm):
             assert (await fleet.call(1)).status == 409
             state = (await fleet.gateway.ask("/patchswarm/hold")).json()
             assert (state["version"], state["serving"]) == (before, before or 3)
+
+        store, copied = hold_control.HoldControl._store, asyncio.Event()
+
+        async def slow_to_return(control, follower, version):
+            if version == 2:
+                await copied.wait()
+            await store(control, follower, version)
+
+        monkeypatch.setattr(hold_control.HoldControl, "_store", slow_to_return)
+        monkeypatch.setattr(hold_control, "ACCEPT_S", 0.01)
+        answer = await fleet.call(1)
+        assert (answer.status, b"stays held" in answer.body, b"move or release" in answer.body) == (409, False, True)
+        assert (await fleet.gateway.ask("/patchswarm/hold")).json()["version"] == 1
+        copied.set()
+        await fleet.gateway.until(lambda status: status.streams[0].hold == 2)
 
 
 async def test_a_gateway_with_a_new_address_takes_over_a_hold_unless_its_holder_runs(root, vllm, monkeypatch):

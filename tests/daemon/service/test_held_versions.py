@@ -6,7 +6,7 @@ import shutil
 import tempfile
 import threading
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -14,12 +14,17 @@ from daemon.single import Single, head_of, member_of, until
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 
+from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
 from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.service import holds
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.gossip import state
+from patchswarm.protocol.wire.manifest import StreamRecord
+from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.slots import writer
+from patchswarm.storage.slots.disk import directories
 from patchswarm.storage.space import Space
 
 STREAM = "policy"
@@ -53,6 +58,7 @@ async def hold(host, version):
 
 async def assert_gives(root, host, version):
     lease = await host.node.service.lease(STREAM, version, 60)
+    assert Path(lease.path).is_relative_to(host.config.storage.slot_dir), "a group's hosts share only this path"
     files = [Path(folder, "model.safetensors") for folder in (lease.path, root / str(version))]
     assert files[0].read_bytes() == files[1].read_bytes()
     await host.node.service.release(STREAM, lease.lease)
@@ -86,6 +92,56 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
         await assert_gives(root, host, 3)
         await assert_gives(root, host, 13)
         await until_expired(host, 3)
+
+
+async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, monkeypatch):
+    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+        await publish(root, head, [1, 2, 3], host)
+        await hold(host, 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(holds.History, "copy", AsyncMock(side_effect=NoSpaceError("the disk is full")))
+            for epoch in 2, 3:
+                record = StreamRecord(STREAM, epoch, head.driver.swarm.gossip.streams[STREAM].publisher)
+                await head.node.service.accept("stream", sign(record, head.identity.ca_key))
+                await publish(root, head, [epoch + 2])
+            await until_expired(host, 1)
+            await head.stop()
+        await assert_gives(root, host, 2)
+
+
+async def test_a_lost_version_does_not_keep_all_later_steps(root, head, monkeypatch):
+    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+        await publish(root, head, [1], host)
+        await hold(host, 1)
+        monkeypatch.setattr(holds.History, "copy", AsyncMock(side_effect=UnknownVersionError("it is lost")))
+        await publish(root, head, range(2, 12), host)
+        await until_expired(host, 2)
+        assert "it is lost" in host.node.service.status(STREAM).holds[0].problem
+
+
+async def test_a_host_syncs_its_slot_and_the_steps_back_only_while_it_has_a_hold(root, head, monkeypatch):
+    written = Mock(wraps=writer.write_back)
+    for module in writer, directories:
+        monkeypatch.setattr(module, "write_back", written)
+
+    def slot_syncs():
+        return sum(call.args[1].is_relative_to(host.config.storage.slot_dir) for call in written.call_args_list)
+
+    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+        await publish(root, head, [1, 2], host)
+        monkeypatch.setattr(host.store, "sync", sync := Mock(wraps=host.store.sync))
+        await hold(host, 1)
+        assert slot_syncs() == 1
+        await publish(root, head, [3], host)
+        assert slot_syncs() == 2
+        steps = [
+            each for each in host.driver.swarm.gossip.routes(STREAM) if each.source and each.kind is holds.Route.STEP
+        ]
+        synced = {name for call in sync.call_args_list for name in call.args[0]}
+        assert [synced.issuperset(holds.chunk_names(host.store, each)) for each in steps] == [True, True]
+        await hold(host, None)
+        await publish(root, head, [4], host)
+        assert slot_syncs() == 2
 
 
 async def test_a_head_copies_a_held_version_at_once_and_goes_on_publishing(root, monkeypatch):
