@@ -148,7 +148,7 @@ def lead(base: Path, trained: Any, options: dict[str, Any], others: list[bytes])
         vars(publish).update(_daemons=daemons, _latest=known)
         plans.append(publish._agree_on_plan())  # noqa: SLF001
         publish._new_exchange(plans[-1].schedule)  # noqa: SLF001
-        return mock.MagicMock
+        return lambda: mock.MagicMock(engine_settings="")
 
     with mock.patch.object(publisher.ShardedPublisher, "begin", plan_only):
         leader = Publisher("policy", client=Client(base / "no-daemon"), side_files=base)
