@@ -252,7 +252,7 @@ class Node:
         )
         holds = self.service.holds
         hosts.stored_holds = lambda stream: holds[stream].describe() if stream in holds else []
-        self.driver.swarm.expiry.held = lambda stream: holds[stream].spans() if stream in holds else []
+        self.driver.swarm.gossip.held_spans = lambda stream: holds[stream].spans() if stream in holds else []
         builder = CheckoutBuilder(context, retention, space, config)
         catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
         self._history = History(

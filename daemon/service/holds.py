@@ -131,9 +131,11 @@ class StreamHolds:
 
     def spans(self) -> list[tuple[Order, Order]]:
         """Return the first and last version of each chain that stands in for a copy. Their records must stay."""
-        newest = self._replica.slots.mark.committed()
+        base = self._replica.pending.base()
+        slot = base.order if base else self._replica.slots.mark.committed()
         chained = (each for each in self._replica.rebuilds.catch_up.held if each.copy != each.order)
-        return [(each.copy, each.order) if each.copy else (each.order, newest) for each in chained]
+        ends = ((each.copy or slot, each.order) for each in chained)
+        return [(min(pair), max(pair)) for pair in ends]
 
     async def put(self, name: str, request: HoldRequest) -> None:
         """Set, move or release a hold. Raises UnknownVersionError or StorageError, and then changes nothing."""

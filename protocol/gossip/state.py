@@ -75,6 +75,8 @@ class Gossip(NodeTable):
         self._origins: Counter[bytes] = Counter()  # the parts of each node in the bodies
         self.wants_expired: Callable[[Header], bool] | None = None
         """Says whether to accept an expired header. If it is set, headers that expire stay until `forget`."""
+        self.held_spans: Callable[[str], list[tuple[Order, Order]]] = lambda _: []
+        """Returns the first and last version of each chain that stands in for a held version's copy."""
         self.by_number = DigestSet()
         """The set as releases up to 0.4.0 hold it, whose window counts version numbers."""
         self._announced: dict[bytes, Header] = {}
@@ -383,10 +385,20 @@ class Gossip(NodeTable):
         return header
 
     def _make_room(self, window: Window, new: Header) -> None:
-        """At the limit, drop the epoch's oldest expired headers, so that they never keep out a new version."""
+        """At the limit, drop the epoch's oldest expired headers, so that they never keep out a new version.
+
+        Those of held versions go last.
+        """
         while window.count(new.epoch) >= MAX_HEADERS:
-            oldest = next(window.between((new.epoch, 0), (new.epoch + 1, 0)))
-            if oldest in self._set:
+            spans, oldest = self.held_spans(new.stream), None
+            for name in window.between((new.epoch, 0), (new.epoch + 1, 0)):
+                if name in self._set:
+                    break
+                if not any(first <= (new.epoch, window.headers[name].version) <= last for first, last in spans):
+                    oldest = name
+                    break
+                oldest = oldest or name
+            if oldest is None:
                 return
             self.forget(new.stream, [oldest])
 

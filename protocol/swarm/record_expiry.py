@@ -44,8 +44,6 @@ class RecordExpiry:
         self._pauses: dict[str, int] = {}  # in ticks
         self.committed: Callable[[str], tuple[Order, Order] | None] = lambda _: None
         """Returns the versions of a stream's newest slot and its high-water mark. Pending steps lie between them."""
-        self.held: Callable[[str], Iterable[tuple[Order, Order]]] = lambda _: ()
-        """Returns the first and last version of each chain that stands in for a held version's copy."""
         self.needs_before: Callable[[str, Order], bool] = lambda _stream, _start: False
         """Whether a stream still depends on patches before this version, although later records form a chain."""
 
@@ -74,7 +72,7 @@ class RecordExpiry:
                 continue
             if stream not in self._pauses and any(self.wants(each) for _, each in expired):
                 self._find_start(stream)
-            spans = [span for span in (self.committed(stream), *self.held(stream)) if span]
+            spans = [span for span in (self.committed(stream), *gossip.held_spans(stream)) if span]
             unwanted = ((name, (each.epoch, each.version)) for name, each in expired if not self.wants(each))
             gossip.forget(stream, [name for name, order in unwanted if not any(a <= order <= b for a, b in spans)])
 

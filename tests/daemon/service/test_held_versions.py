@@ -94,6 +94,23 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
         await until_expired(host, 3)
 
 
+async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, monkeypatch):
+    monkeypatch.setattr(state, "MAX_HEADERS", 36)
+    async with member_of(head, root, rebuild="on_demand", slots=1, min_interval_s=0.0) as host:
+        await publish(root, head, [1, 2, 3, 4], host)
+        await assert_gives(root, host, 4)
+        await hold(host, 3)
+        with monkeypatch.context() as patch:
+            patch.setattr(holds.History, "copy", AsyncMock(side_effect=NoSpaceError("the disk is full")))
+            for version in range(5, 25):
+                await publish(root, head, [version])
+                await until(lambda: len({each.driver.swarm.gossip.head_digest(STREAM) for each in (head, host)}) == 1)
+            await until_expired(host, 5)
+        await assert_gives(root, host, 3)
+        assert await host.node.service.wait(STREAM, 24, 20)
+        await assert_gives(root, host, 24)
+
+
 async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, monkeypatch):
     async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
         await publish(root, head, [1, 2, 3], host)
