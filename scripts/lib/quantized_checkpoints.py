@@ -79,7 +79,7 @@ def write_quantized(plain: Path, folder: Path, name: str, layers: str = r"layers
     for key, weight in chosen.items():
         peaks[_family(key)] = max(peaks.get(_family(key), 0), float(weight.abs().max()))
     for key, weight in chosen.items():
-        stored = _encode(weight, name, peaks[_family(key)])
+        stored = encode(weight, name, peaks[_family(key)])
         tensors |= {key.removesuffix("weight") + suffix: each.contiguous() for suffix, each in stored.items()}
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
     skip = "modules_to_not_convert" if spelling.scheme["quant_method"].endswith("fp8") else "ignore"
@@ -126,7 +126,8 @@ def _spread(scales: torch.Tensor, shape: torch.Size, block: tuple[int, int]) -> 
     return scales.repeat_interleave(block[0], 0).repeat_interleave(block[1], 1)[: shape[0], : shape[1]]
 
 
-def _encode(weight: torch.Tensor, name: str, family_peak: float) -> dict[str, torch.Tensor]:
+def encode(weight: torch.Tensor, name: str, family_peak: float) -> dict[str, torch.Tensor]:
+    """Return the tensors that store an FP32 matrix in one of `FORMATS`, by the last parts of their names."""
     kind, values_key, scales_key, scheme = FORMATS[name]
     peaks = torch.nn.functional.max_pool2d(weight.abs()[None], _block(kind), ceil_mode=True)[0].clamp(1e-20)
     others = {}

@@ -22,9 +22,9 @@ from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
 from ..quantization.quantizer import Quantizer
-from ..quantization.rearrangement import expert_parts, rearranged
+from ..quantization.rearrangement import ServedNames, rearranged
 from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
-from ..tensors.arrays import Cast, Raw
+from ..tensors.arrays import Cast, Raw, Spec
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.stored import read, stored_in
 from . import chat_templates
@@ -87,7 +87,9 @@ class Reference:
         plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
         self._dtype = main_dtype(plain) or "BF16"
         self.served: Known = {**plain, **{name: (self._dtype, shape) for name, shape in found.shapes.items()}}
-        self._cast = replace(choose_cast("auto", (), self.served), dtype=self._dtype, is_exact=True)
+        self._names = ServedNames(self.served, str(self._config.get("model_type")))
+        # A tensor under another name keeps its dtype until it has been renamed.
+        self._cast = replace(choose_cast("auto", (), self.served), dtype=None, is_exact=True)
         self._heads = frozenset(filter(_HEAD.fullmatch, plain if ties_head(self._config) else ()))
         self._optional = [name for name in self.served if self._is_optional(name)]
         absent = {*self._optional, *self._heads}
@@ -142,9 +144,8 @@ class Reference:
         If the export has side files, they must come from `side_files`. `is_tied` says whether the trainer's head is a
         copy of its embeddings, if that is known.
         """
-        extra = [name for name in export.specs if name not in self.served]
-        changes = {name: expert_parts(name, export.specs[name], self.served) for name in extra}
-        unplaced = [name for name in extra if not changes[name]]
+        changes = self._names.changes(export.specs, lambda name: not _UNTRAINED.search(name))
+        unplaced = [name for name, parts in changes.items() if not parts]
         heads = list(filter(_HEAD.fullmatch, unplaced))
         ignored = {*filter(_FREQUENCIES.search, unplaced), *(heads if is_tied else ())}
         dropped = [name for name in unplaced if name not in ignored]
@@ -154,7 +155,8 @@ class Reference:
                 remedy="name a quantized checkpoint whose head is not tied",
             )
         source = rearranged(export, changes) if changes else export
-        self._check(export, [name for name in dropped if name not in heads and not self._is_optional(name)])
+        unknown = [name for name in dropped if name not in heads and not self._is_optional(name)]
+        self._check({**export.specs, **source.specs}, unknown)
         view = Quantizer(source, self._weights, self._required, self._identity).view()
         lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]
@@ -197,9 +199,9 @@ class Reference:
     def _is_optional(self, name: str) -> bool:
         return is_draft(name, self._config) or any(each.search(name) for each in (ENCODER, _PROJECTOR, _UNTRAINED))
 
-    def _check(self, export: Export, unknown: list[str]) -> None:
-        is_packed = any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in export.specs.items())
-        if is_packed or any(name in self._stored and export.specs[name].dtype not in FLOAT_BYTES for name in unknown):
+    def _check(self, specs: Mapping[str, Spec], unknown: list[str]) -> None:
+        is_packed = any(name in self._weights and spec.dtype not in FLOAT_BYTES for name, spec in specs.items())
+        if is_packed or any(name in self._stored and specs[name].dtype not in FLOAT_BYTES for name in unknown):
             raise BadTensorError(
                 "the weights are quantized already", remedy="publish them as they are, or pass unquantized ones"
             )
@@ -211,7 +213,7 @@ class Reference:
         remedy = "name a quantized checkpoint of this model, and pass the tensors under its names"
         if unknown:
             raise BadTensorError(f"{self.directory} has no place for {counted(unknown)}", remedy=remedy)
-        for name, spec in export.specs.items():
+        for name, spec in specs.items():
             if name in self.served and spec.shape != (shape := self.served[name][1]):
                 raise BadTensorError(
                     f"tensor {name!r} has the shape {list(spec.shape)}, but {list(shape)} in {self.directory}",

@@ -1,37 +1,130 @@
-"""Drop or split the tensors of an export, so that it has those of the served checkpoint."""
+"""Drop, rename or split the tensors of an export, so that it has those of the served checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import fnmatch
+import importlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from math import prod
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from ..file_cast import cast_spec
 from ..layout_check import Known
 from ..tensors.arrays import Spec, shared_spec
 from ..tensors.description import Export, Group, View
 from .blocks import as_torch
 
-_PROJECTIONS: Final = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}
+_PROJECTIONS: Final = {"gate_up_proj": [("gate_proj", "up_proj"), ("w1", "w3")], "down_proj": [("down_proj",), ("w2",)]}
+_TRANSPOSING: Final = ("llama4", "qwen3_vl_moe")
+"""The models whose stacks may be (experts, inputs, outputs), with all of the gate's outputs first."""
+_STACKING: Final = frozenset({"MergeModulelist", "Concatenate"})
+"""The operations of transformers that leave each loaded tensor's elements in their order."""
+_PREFIX: Final = "model."
 
-Parts = Mapping[str, tuple[int, int, int]]
-"""The tensors that a stack of experts is split into, each with its expert, its first row and its number of rows."""
+
+class Rows(NamedTuple):
+    """Some outputs of one expert in a stack."""
+
+    expert: int
+    first: int
+    height: int
+    axis: int
+    """The stack's dimension of outputs, 1 or 2. The other is that of inputs."""
 
 
-def expert_parts(name: str, spec: Spec, served: Known) -> Parts:
-    """Return the parts of a stack of experts that `served` stores one by one, or nothing for any other tensor."""
-    module, _, key = name.rpartition(".")
-    if len(spec.shape) != 3 or key not in _PROJECTIONS:
+Parts = Mapping[str, Rows | None]
+"""The served tensors that a tensor of the trainer becomes. None stands for the whole tensor."""
+
+
+class ServedNames:
+    """Finds the served tensors that a trainer holds under other names.
+
+    Two names are equivalent if transformers loads them into the same parameter. It does not always save the name that
+    it has loaded: for DeepSeek-V4, it adds a prefix, and turns `kv_norm` into `norm`.
+    """
+
+    def __init__(self, served: Known, model_type: str) -> None:
+        self._served, self._model_type = served, model_type
+        self._equivalents: dict[str, str] = {}
+
+    def changes(self, specs: Mapping[str, Spec], is_needed: Callable[[str], bool]) -> dict[str, Parts]:
+        """Return the parts of each tensor whose name is not served. One without a place of its own has none.
+
+        transformers is imported only if such a tensor is left over while a served one that `is_needed` is missing.
+        """
+        extra = {name: spec for name, spec in specs.items() if name not in self._served}
+        changes = self._placed(extra, self._same)
+        if left := {name: extra[name] for name, parts in changes.items() if not parts}:
+            placed = {key for parts in changes.values() for key in parts}
+            if any(map(is_needed, self._served.keys() - specs.keys() - placed)):
+                changes |= self._placed(left, self._equivalent)
+        claims = Counter(key for parts in changes.values() for key in parts)
+        taken = {key for key, count in claims.items() if count > 1 or key in specs}
+        return {name: parts if taken.isdisjoint(parts) else {} for name, parts in changes.items()}
+
+    def _placed(self, specs: Mapping[str, Spec], find: Callable[[str], str]) -> dict[str, Parts]:
+        changes: dict[str, Parts] = {name: {found: None} if (found := find(name)) else {} for name in specs}
+        stacks = [name for name, spec in specs.items() if len(spec.shape) == 3 and not changes[name]]
+        # A square stack fits both ways, but a layer's two stacks are never both square.
+        axes = (1, 2) if self._model_type.startswith(_TRANSPOSING) else (1,)
+        splits = [{name: self._experts(name, specs[name].shape, axis, find) for name in stacks} for axis in axes]
+        return changes | max(splits, key=lambda split: sum(map(bool, split.values())))
+
+    def _experts(self, name: str, shape: tuple[int, ...], axis: int, find: Callable[[str], str]) -> Parts:
+        module, _, key = name.rpartition(".")
+        for projections in _PROJECTIONS.get(key, ()):
+            height, left = divmod(shape[axis], len(projections))
+            parts = {
+                find(f"{module}.{expert}.{projection}.weight"): Rows(expert, number * height, height, axis)
+                for expert in range(shape[0])
+                for number, projection in enumerate(projections)
+            }
+            if not left and all(each and self._served[each][1] == (height, shape[3 - axis]) for each in parts):
+                return parts
         return {}
-    experts, rows, columns = spec.shape
-    height, left = divmod(rows, len(_PROJECTIONS[key]))
-    parts = {
-        f"{module}.{expert}.{projection}.weight": (expert, number * height, height)
-        for expert in range(experts)
-        for number, projection in enumerate(_PROJECTIONS[key])
-    }
-    return parts if not left and all(served.get(each, ("", ()))[1] == (height, columns) for each in parts) else {}
+
+    def _same(self, name: str) -> str:
+        return next(filter(self._served.get, (name, name.removeprefix(_PREFIX), _PREFIX + name)), "")
+
+    def _equivalent(self, name: str) -> str:
+        if name not in self._equivalents:
+            found = {each for spelling in self._spellings(name) for each in self._by_spelling.get(spelling, ())}
+            self._equivalents[name] = found.pop() if len(found) == 1 else ""
+        return self._equivalents[name]
+
+    @cached_property
+    def _by_spelling(self) -> Mapping[str, list[str]]:
+        names = defaultdict(list)
+        for name in self._served:
+            for spelling in self._spellings(name):
+                names[spelling].append(name)
+        return names
+
+    def _spellings(self, name: str) -> set[str]:
+        """Return a name as it is and as transformers renames it, or nothing if loading also moves its elements."""
+        (renamings, reorderings), loaded = self._conversions, name
+        for renaming in renamings:
+            loaded = renaming.rename_source_key(loaded)[0]
+        if any(each.rename_source_key(loaded)[1] for each in reorderings):
+            return set()
+        return {name.removeprefix(_PREFIX), loaded.removeprefix(_PREFIX)}
+
+    @cached_property
+    def _conversions(self) -> tuple[list[Any], list[Any]]:
+        try:
+            mapping = importlib.import_module("transformers.conversion_mapping")
+        except ModuleNotFoundError:  # it came with transformers 5
+            return [], []
+        renamings, reorderings = [], []
+        for each in mapping.get_checkpoint_conversion_mapping(self._model_type) or ():
+            if not (operations := {type(operation).__name__ for operation in getattr(each, "operations", ())}):
+                renamings.append(each)
+            elif operations - _STACKING:
+                reorderings.append(each)
+        return renamings, reorderings
 
 
 def rearranged(export: Export, changes: Mapping[str, Parts]) -> Export:
@@ -39,7 +132,7 @@ def rearranged(export: Export, changes: Mapping[str, Parts]) -> Export:
     specs: dict[str, Spec] = {}
     groups = []
     for group in export.groups:
-        outputs = {key: each for name in group.outputs for key, each in _specs(name, export.specs[name], changes)}
+        outputs = {key: each for name in group.outputs for key, each in _specs(name, export, changes)}
         specs |= outputs
         if not any(name in changes for name in group.outputs):
             groups.append(group)
@@ -51,25 +144,30 @@ def rearranged(export: Export, changes: Mapping[str, Parts]) -> Export:
     return replace(export, groups=groups, specs=specs)
 
 
-def _specs(name: str, spec: Spec, changes: Mapping[str, Parts]) -> Iterator[tuple[str, Spec]]:
-    if name not in changes:
-        yield name, spec
-    for key, (_, _, height) in changes.get(name, {}).items():
-        shape = height, spec.shape[2]
-        yield key, shared_spec(spec.dtype, shape, prod(shape) * spec.width_bytes, spec.width_bytes)
+def _specs(name: str, export: Export, changes: Mapping[str, Parts]) -> Iterator[tuple[str, Spec]]:
+    spec = part = export.specs[name]
+    is_final = name not in changes or any(fnmatch.fnmatchcase(name, pattern) for pattern in export.cast.keep)
+    for key, rows in changes.get(name, {name: None}).items():
+        if rows is not None:
+            shape = rows.height, spec.shape[3 - rows.axis]
+            part = shared_spec(spec.dtype, shape, prod(shape) * spec.width_bytes, spec.width_bytes)
+        yield key, part if is_final else cast_spec(key, part, export.cast)
 
 
 def _views(name: str, view: View, changes: Mapping[str, Parts]) -> Iterator[tuple[str, View]]:
-    if name not in changes:
-        yield name, view
-    for key, (expert, row, height) in changes.get(name, {}).items():
-        offset = view.offset + expert * view.stride[0] + row * view.stride[1]
-        yield key, View(offset, (height, view.shape[2]), view.stride[1:])
+    for key, rows in changes.get(name, {name: None}).items():
+        if rows is None:
+            yield key, view
+            continue
+        stride = view.stride[rows.axis], view.stride[3 - rows.axis]
+        offset = view.offset + rows.expert * view.stride[0] + rows.first * stride[0]
+        yield key, View(offset, (rows.height, view.shape[3 - rows.axis]), stride)
 
 
 def _convert(group: Group, changes: Mapping[str, Parts], whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, tensor in group.convert(whole):
-        if name not in changes:
-            yield name, tensor
-        for key, (expert, row, height) in changes.get(name, {}).items():
-            yield key, as_torch(tensor)[expert, row : row + height]
+        for key, rows in changes.get(name, {name: None}).items():
+            if rows is None:
+                yield key, tensor
+            else:
+                yield key, as_torch(tensor).movedim(rows.axis, 1)[rows.expert, rows.first : rows.first + rows.height]
