@@ -25,6 +25,7 @@ from .sglang.releases import SUPPORTED, gather
 
 _log = logging.getLogger(__name__)
 _SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
+_FP8: Final = "sglang.srt.layers.quantization.fp8_utils"
 _UNCONFIRMED: Final = "the ranks could not confirm the update; the engine's log has the cause"
 _STAGES: Final = "patchswarm_stages"
 _MANAGER: Final = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
@@ -50,7 +51,8 @@ def register() -> None:
     HookRegistry.register(f"{_MANAGER}.release_memory_occupation", _note_release, HookType.AROUND)
     for name in ("begin_weight_update", "end_weight_update", "update_weights_from_ipc"):
         HookRegistry.register(f"{_MANAGER}.{name}", _forget, HookType.BEFORE)
-    HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _record_parameters, HookType.AROUND)
+    HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _build_model, HookType.AROUND)
+    HookRegistry.register(f"{_FP8}.requant_weight_ue8m0", _keep_rounded_scales, HookType.AROUND)
     HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _each_iteration, HookType.BEFORE)
     HookRegistry.register(f"{_SCHEDULER}.maybe_sleep_on_idle", _sleep_unless_waiting, HookType.AROUND)
 
@@ -72,13 +74,33 @@ def _warn_once(problem: str) -> None:
     _log.warning("patchswarm: the plugin does not support this SGLang setup (%s)", problem)
 
 
-def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _build_model(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Choose the kernels before a model is built, and record its parameters afterwards."""
+    with _contained():
+        from .sglang import kernel_choice
+
+        if kernel_choice.is_updatable():
+            kernel_choice.choose(args[0] if args else kwargs["model_config"])
     model = original(*args, **kwargs)
     with _contained():
         from .sglang.reload import record_parameters
 
         record_parameters(model)
     return model
+
+
+def _keep_rounded_scales(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Only pack block scales that already suit DeepGEMM, and leave their weight as it is stored."""
+    with _contained():
+        from sglang.srt.layers.quantization.fp8_utils import transform_scale_ue8m0
+
+        from .placement.requantization import are_rounded
+
+        weight, scales, block = (*args, *kwargs.values())
+        if are_rounded(scales):
+            packed = transform_scale_ue8m0(scales.data.float(), mn=weight.shape[-2], block_mn=block[0])
+            return weight.data.contiguous(), packed
+    return original(*args, **kwargs)
 
 
 def _handle(original: Callable[..., Any], manager: Any, *args: Any, **kwargs: Any) -> Any:

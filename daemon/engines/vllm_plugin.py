@@ -29,6 +29,16 @@ def register() -> None:
             _log.warning("patchswarm: a part of the plugin does not fit this vLLM (%s)", error)
 
 
+def keep_rounded_scales() -> None:
+    """Have every load in this process leave block FP8 as it is stored, if its scales already suit DeepGEMM."""
+    with contextlib.suppress(ImportError, AttributeError):  # calibration then finds the layers that are rescaled
+        from vllm.model_executor.layers.quantization.utils import fp8_utils
+
+        from .placement.requantization import unless_rounded
+
+        fp8_utils.requant_weight_ue8m0_inplace = unless_rounded(fp8_utils.requant_weight_ue8m0_inplace)
+
+
 def _too_old() -> str:
     import vllm
 
@@ -41,7 +51,26 @@ def _extend_workers() -> None:
     if not hasattr(WorkerWrapperBase, METHOD):
         for name in () if _too_old() else (*_WRITING, "sleep", "discard", "wake_up"):
             setattr(WorkerWrapperBase, name, _watched(name, getattr(WorkerWrapperBase, name, None)))
+        if not _too_old():
+            WorkerWrapperBase.load_model = _choosing(getattr(WorkerWrapperBase, "load_model", None))
         setattr(WorkerWrapperBase, METHOD, _handle)
+
+
+def _choosing(own: Callable[..., Any] | None) -> Callable[..., Any]:
+    """Return a method that chooses the kernels, and then calls the wrapper's `own` `load_model` or its worker's."""
+
+    def load_model(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            from .vllm import kernel_choice
+
+            keep_rounded_scales()
+            if kernel_choice.is_updatable(wrapper.vllm_config):
+                kernel_choice.choose(wrapper.vllm_config)
+        except Exception as error:  # it would end the engine's start
+            _log.warning("patchswarm: the plugin cannot choose kernels in this vLLM (%s)", error)
+        return own(wrapper, *args, **kwargs) if own else wrapper.worker.load_model(*args, **kwargs)
+
+    return load_model
 
 
 def _extend_client() -> None:
@@ -86,6 +115,7 @@ def _run(wrapper: Any, message: str) -> Reply:
 
     state = vars(wrapper)
     if "patchswarm_worker" not in state:
+        keep_rounded_scales()  # another executor may have loaded the model without the wrapper
         wrapper.patchswarm_worker = VllmWorker(wrapper.worker)
     plugin: VllmWorker = wrapper.patchswarm_worker
     plugin.asleep = bool(state.get("patchswarm_released"))

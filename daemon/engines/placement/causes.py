@@ -32,11 +32,11 @@ class Cause(enum.Enum):
     )
     ROUNDED = (
         "The engine requantizes these FP8 layers to power-of-two scales.",
-        "Publish power-of-two FP8 scales (quantize_like, fp8_power_of_two), or give the engine {0.rounding_flags}.",
+        "Publish power-of-two FP8 scales (fp8_power_of_two=True), which rounds the weights as this engine does.",
     )
     FUSED_SCALES = (
         "The engine requantizes a fused FP8 layer to the largest of its per-tensor scales.",
-        "Publish block scales (fp8_block=128).",
+        "Publish with quantize_like, which gives fused projections one scale.",
     )
     MERGED_SCALES = (
         "The engine merges or multiplies these per-tensor scales.",
@@ -44,7 +44,7 @@ class Cause(enum.Enum):
     )
     KERNEL = (
         "The kernel transforms these values, keeps sums of them, or orders them irregularly.",
-        "Start the engine with {0.flags}, if these kernels support the model.",
+        "Start the engine {0.flags}.",
     )
     UNPROBED = "The kernel's set-up cannot run on a copy of its module, so its layout is unknown.", ""
     CONVERTED = "The engine converts these tensors after loading, in a way that the plugin cannot follow.", ""
@@ -54,7 +54,11 @@ class Cause(enum.Enum):
     def texts(self, repacker: Repacker | None) -> tuple[str, str]:
         """Return the description, and the remedy for this engine or "". Both are the same on every rank."""
         description, remedy = self.value
-        return description, remedy.format(repacker) if repacker else ""
+        if repacker is None or (self is Cause.KERNEL and not repacker.flags):
+            return description, ""
+        if self is Cause.ROUNDED and repacker.rounding_flags:
+            remedy += " Or restart the engine {0.rounding_flags}."
+        return description, remedy.format(repacker)
 
 
 def is_narrow(dtype: torch.dtype) -> bool:
@@ -68,7 +72,7 @@ def is_tensor_scale(name: str, stored: Format) -> bool:
 
 
 def runs_triton(module: torch.nn.Module) -> bool:
-    """Return whether a module's method names the backend or kernel that `Cause.KERNEL` would advise."""
+    """Return whether a module's method names Triton. No other kernel is closer to the stored layout."""
     members = getattr(getattr(module, "quant_method", None), "__dict__", {})
     choices = *members.values(), getattr(members.get("runner"), "runner_backend", None)
     return any(

@@ -26,9 +26,9 @@ class Repacker(ABC):
     """An engine's post-processing: the step between a module's weight loaders and its kernels."""
 
     flags = ""
-    """Start-up options that select kernels which use the weights as they are stored."""
+    """How to start the engine for other kernels, such as "without OPTION". Empty if that is not known."""
     rounding_flags = ""
-    """Start-up options that stop the requantization of FP8 weights to power-of-two scales."""
+    """How to start it so that it keeps FP8 scales that are not powers of two. Empty if the model rules that out."""
     memory_flag = "the engine's share of the device's memory"
     """The start-up option that decides how much device memory stays free."""
 

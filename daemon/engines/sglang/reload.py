@@ -33,8 +33,6 @@ def record_parameters(model: torch.nn.Module) -> None:
 class SglangRepacker(Repacker):
     """Runs SGLang's post-processing for a model of this dtype."""
 
-    flags = "--moe-runner-backend triton (for FP4, flashinfer_trtllm) and --fp8-gemm-backend triton"
-    rounding_flags = "--moe-runner-backend triton and --fp8-gemm-backend triton"
     memory_flag = "--mem-fraction-static"
 
     def __init__(self, dtype: torch.dtype) -> None:

@@ -19,7 +19,7 @@ from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
-from . import absorbed, releases
+from . import absorbed, kernel_choice, releases
 from .reload import SglangRepacker, reading_only
 from .watchdog import extended
 
@@ -39,6 +39,7 @@ class SglangWorker(Worker):
         self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
         self.repacker = SglangRepacker(runner.model_config.dtype)
+        self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(arguments, runner.model_config)
         self._manager = manager
         self.moved = False
         """Whether a tensor has changed its address since the CUDA graphs were captured."""

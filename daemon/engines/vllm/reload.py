@@ -29,8 +29,6 @@ _COMMUNICATING: Final = ("FlashInferMoeEpExperts", "MoonEPExperts")
 class VllmRepacker(Repacker):
     """Runs vLLM's post-processing as its layerwise reload does."""
 
-    flags = "--moe-backend triton and --linear-backend triton (for FP4, cutlass)"
-    rounding_flags = "VLLM_USE_DEEP_GEMM=0"
     memory_flag = "--gpu-memory-utilization"
 
     def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -20,7 +20,7 @@ from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
 from ..refused_options import refusal
 from ..worker import Worker
-from . import releases
+from . import humming, kernel_choice, releases
 from .kv_cache import addresses_of, borrowed
 from .reload import VllmRepacker, corrected_reload
 
@@ -36,12 +36,15 @@ class VllmWorker(Worker):
         self._drafts = Drafts(self, _find_drafts(worker) if model is None else ())
         self._worker = worker
         self.repacker = VllmRepacker()
+        with contextlib.suppress(AttributeError):  # another release of vLLM then gets no advice on options
+            self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(config)
+        self._humming = humming.variants(self.model)
         self.kv_addresses = addresses_of(worker)
         self.text_only = not worker.model_config.is_multimodal_model
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
             self.identity = identity(f"vllm {vllm.__version__}", json.loads(releases.settings(config, origin)))
         self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
-        if problem := releases.model_refusal(self.model):
+        if problem := releases.model_refusal(self.model) or humming.refusal(self.model, layerwise=self.reloads_parts()):
             self.forbidden = problem
         elif problem := releases.hook_problem(self.model):
             raise NotImplementedError(problem)  # the gateway then does without the plugin
@@ -66,7 +69,7 @@ class VllmWorker(Worker):
 
     def reload(self, path: str, names: set[str] | None) -> None:
         """Reload through vLLM. Only its layerwise mode accepts part of a checkpoint."""
-        with releases.reload_mode(self.model, whole=names is None), corrected_reload(self.model):
+        with releases.reload_mode(self.model, whole=names is None and not self._humming), corrected_reload(self.model):
             try:
                 with releases.keeping_adapters(self._worker):
                     self._load(path, names if self.reloads_parts() else None)
@@ -74,6 +77,7 @@ class VllmWorker(Worker):
                 with contextlib.suppress(RuntimeError):  # a direct one would only add that tensors are missing
                     self._finish_reload()
                 raise
+        humming.confirm(self.model, self._humming)
 
     def _load(self, path: str, names: set[str] | None) -> None:
         if names is None:

@@ -31,7 +31,8 @@ RECIPES = {"vllm": 3, "sglang": 3}
 """Increase when an engine's installation steps change, so that cached environments are rebuilt."""
 
 FLASHINFER = "0.7.6.post1"
-"""The release that vLLM requires."""
+HUMMING = "0.1.20"
+"""The releases that vLLM requires."""
 
 SGLANG_SKIPPED = (
     "cuda-", "flashinfer", "humming", "nvidia-cutlass", "nvidia-mathdx", "nvshmem", "quack", "sgl-", "sglang-kernel",
@@ -96,6 +97,11 @@ def flashinfer_sources() -> list[Path]:
     """Return the files of FlashInfer that hold its row shuffles, which are plain torch. The rest needs a GPU."""
     folder = wheel_sources("flashinfer-python", FLASHINFER)
     return [folder / f"flashinfer/{name}.py" for name in ("utils", "quantization/fp4_quantization", "fused_moe/core")]
+
+
+def humming_sources() -> Path:
+    """Return a folder with the package of Humming's kernels, which vLLM prefers on Hopper."""
+    return wheel_sources("humming-kernels", HUMMING)
 
 
 def wheel_sources(package: str, release: str) -> Path:

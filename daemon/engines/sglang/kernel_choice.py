@@ -1,0 +1,67 @@
+"""Steer SGLang away from kernels that cannot be patched, unless the user has asked for them."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+from ..placement.choice import REQUANTIZES, Choice, announce, has_unrounded_scales, other_kernels, wants_rounded_scales
+
+_DEEP_GEMM: Final = "SGLANG_ENABLE_JIT_DEEPGEMM"
+_OPTIONS: Final = {
+    "moe_runner_backend": "--moe-runner-backend",
+    "fp8_gemm_runner_backend": "--fp8-gemm-backend",
+    "fp4_gemm_runner_backend": "--fp4-gemm-backend",
+}
+_ROUNDING_MODELS: Final = ("bailingmoev2_5", "dots3", "deepseekv4", "ernie5")
+"""Architectures whose own code packs scales for DeepGEMM, whichever kernel is chosen."""
+
+
+def is_updatable() -> bool:
+    """Return whether this engine may get updates. On several nodes, only the first needs the key, and all must agree."""
+    from sglang.srt.runtime_context import get_parallel, get_serving
+
+    return bool(get_serving().admin_api_key or get_parallel().nnodes > 1)
+
+
+def choose(model_config: Any) -> list[Choice]:
+    """Change SGLang's defaults in this process, before it builds a model. Return and log what has changed.
+
+    Experts are left alone: they default to DeepGEMM only with all-to-all backends that need it.
+    """
+    if not model_config.quantization:
+        return []
+    from sglang.srt.layers import deep_gemm_wrapper
+    from sglang.srt.layers.quantization import fp8_utils
+    from sglang.srt.runtime_context import get_exec, get_spec
+
+    if not (deep_gemm_wrapper.DEEPGEMM_SCALE_UE8M0 and fp8_utils.get_fp8_gemm_runner_backend().is_auto()):
+        return []
+    if _DEEP_GEMM in os.environ or _always_rounds(model_config):
+        return []
+    if not has_unrounded_scales(model_config.model_path, model_config, drafts=bool(get_spec().speculative_algorithm)):
+        return []
+    # FlashInfer is SGLang's own next choice, and Triton's results do not depend on the batch.
+    is_fast = fp8_utils.is_flashinfer_available() and not get_exec().deterministic.enable_deterministic_inference
+    backend = "flashinfer_trtllm" if is_fast else "triton"
+    fp8_utils.FP8_GEMM_RUNNER_BACKEND = fp8_utils.Fp8GemmRunnerBackend(backend)
+    return announce([Choice(f"--fp8-gemm-backend {backend}", REQUANTIZES)])
+
+
+def remedies(arguments: Any, model_config: Any) -> tuple[str, str]:
+    """Return `Repacker.flags` and `Repacker.rounding_flags` for a server with these arguments."""
+    given = {option: getattr(arguments, name, "auto") for name, option in _OPTIONS.items()}
+    own = [f"{option} {value}" for option, value in given.items() if value != "auto"]
+    own += ["SGLANG_USE_AITER"] if os.environ.get("SGLANG_USE_AITER", "").lower() in {"1", "true"} else []
+    flags = other_kernels(own, "--moe-runner-backend, --fp8-gemm-backend or --fp4-gemm-backend")
+    if _always_rounds(model_config):
+        return flags, ""
+    reasons = [each for each in own if "deep_gemm" in each] + ([_DEEP_GEMM] if _DEEP_GEMM in os.environ else [])
+    if (backend := getattr(arguments, "moe_a2a_backend", "none")) != "none":
+        reasons.append(f"--moe-a2a-backend {backend}")
+    return flags, f"without {' and '.join(reasons)}" if reasons else "on this version"
+
+
+def _always_rounds(model_config: Any) -> bool:
+    names = getattr(model_config.hf_config, "architectures", None) or ()
+    return wants_rounded_scales(model_config) or any(each.lower().startswith(_ROUNDING_MODELS) for each in names)

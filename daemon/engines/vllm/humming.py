@@ -1,0 +1,56 @@
+"""Make vLLM's reloads correct for layers that run on Humming's kernels.
+
+vLLM's direct reload converts such a layer's parameters a second time, so only the layerwise one works. Humming also
+picks a variant of its kernel by the weights' values, while CUDA graphs keep the variant that they have captured.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Final
+
+UNSUITED: Final = (
+    "Humming's layouts depend on the weights' values and vLLM's direct reload fails on them; "
+    "to keep it, give --moe-backend humming or --linear-backend humming"
+)
+_VARIANT: Final = ("b_dtype", "bs_dtype", "weight_scale_type", "weight_scale_2_type", "use_fused_e8m0_scale")
+"""The fields of Humming's `LayerConfig` that the weights' values can decide."""
+
+
+def keep_integers() -> None:
+    """Stop Humming from recoding a matrix of integers that lacks the lowest one. The next version may have it."""
+    with contextlib.suppress(ImportError, OSError):
+        from vllm.utils.humming import HummingWeightSchema
+
+        HummingWeightSchema.convert_symmetric_integer_weight = lambda schema, tensors, **_: (schema, tensors)
+
+
+def variants(model: Any) -> dict[str, list[str]]:
+    """Return the variant of the kernel for each module that runs on Humming."""
+    found = {}
+    for name, module in model.named_modules():
+        layers = list(vars(module).get("humming_configs", {}).values())
+        if "weight_schema" in vars(module):
+            methods = [getattr(module, each, None) for each in ("quant_method", "scheme")]
+            kernels = [kernel for each in methods for kernel in getattr(each, "__dict__", {}).values()]
+            layers += [module.weight_schema, *(each.layer_config for each in kernels if hasattr(each, "layer_config"))]
+        if layers:
+            found[name] = [str(getattr(each, field, None)) for each in layers for field in _VARIANT]
+    return found
+
+
+def refusal(model: Any, *, layerwise: bool) -> str:
+    """Return why a model's Humming layers cannot be reloaded, or "". `layerwise` says if that mode is available."""
+    methods = {type(getattr(each, "quant_method", None)).__name__ for each in model.modules()}
+    if methods & {"HummingLinearMethod", "HummingMoEMethod"}:
+        return "with --quantization humming, vLLM converts the weights only at its start; leave that option out"
+    if not layerwise and variants(model):
+        return "vLLM's direct reload fails on Humming's kernels; leave out VLLM_RELOAD_MODE=direct"
+    return ""
+
+
+def confirm(model: Any, captured: dict[str, list[str]]) -> None:
+    """Raise RuntimeError if a reload has left a module with another variant than the `captured` one."""
+    current = variants(model) if captured else {}
+    if name := next((name for name, each in captured.items() if current.get(name) != each), None):
+        raise RuntimeError(f"Humming needs another kernel for the new values of {name}; restart the engine on them")
