@@ -26,9 +26,10 @@ from .checkpoint import MappedCheckpoint
 from .checks import comparison
 from .checks.ledger import Ledger
 from .kept import KeptCopy
-from .placement.layout import Checkpoint, powers_of_two
+from .placement.layout import Checkpoint
 from .placement.parameter_patcher import Elements, Patcher, WeightMap
 from .placement.readback import Batch, Form, Readback, sources_of
+from .placement.requantization import powers_of_two
 from .placement.sums.plan import Sums
 from .placement.sums.sweep import Cursor
 from .placement.tracing import Indices

@@ -151,8 +151,8 @@ class Worker(ABC):
         """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
-        self._reprobed = False
-        """Whether a repeated probe has changed the map since the delta check's findings were loaded."""
+        self._widened = False
+        """Whether a probe or new scales have made more tensors direct since the delta check's findings were loaded."""
         self._comparison = Comparison("")
         self._thread = ThreadPoolExecutor(1, "patchswarm")
 
@@ -381,7 +381,7 @@ class Worker(ABC):
         """Repeat the probes that ran out of memory, without slices: borrowed memory is gone after this command."""
         if worked := weights.probe_again():
             _log.warning("patchswarm: a probe that had run out of memory has now worked")
-            self._reprobed = True
+            self._widened = True
         return worked
 
     def _calibrate(
@@ -407,10 +407,10 @@ class Worker(ABC):
                     raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")  # noqa: TRY301
                 self._check = self._check or DeltaCheck(self.model, weights, self.identity, self._warm)
                 then()
-                if self._reprobed:  # no comparison has covered the tensors that are patched from now on
+                if self._widened:  # no comparison has covered the tensors that are patched from now on
                     weights.always_reload(())
                     self._check = DeltaCheck(self.model, weights, self.identity, self._warm)
-                    self._reprobed = False
+                    self._widened = False
                 causes, in_parts = weights.repacked_by_cause(), self.reloads_parts()
                 with aside():
                     weights.compile()
@@ -564,8 +564,11 @@ class Worker(ABC):
             self._apply(self._map, staged, path, reload=command.reload)
             if staged.changed and not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
-            if command.reload and path and (self._probe_again(self._map) or staged.branches):
-                return calibrate(self.open(path), command.manifest, lambda: None)
+            if command.reload and path:
+                checkpoint = self.open(path)
+                self._widened |= self._map.may_patch_more(staged.reloaded, checkpoint)
+                if self._probe_again(self._map) or self._widened or staged.branches:
+                    return calibrate(checkpoint, command.manifest, lambda: None)
             self._manifest, self._spent = command.manifest, None if command.reload else staged
             self._relative = staged.relative
             if summing and staged.movement:  # after an absolute delta, the pass starts again
@@ -603,6 +606,8 @@ class Worker(ABC):
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
             checkpoint = self.open(path)
+            if module := weights.newly_requantized(staged.reloaded, checkpoint):
+                raise UpdateRefusedError(f"the new scales of {module!r} make the engine requantize its weights")
             weights.follow_gains(staged.branches, checkpoint)
             sample = resample(checkpoint)  # a reload may move parameters
         else:

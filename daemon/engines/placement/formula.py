@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 from .gains import Gain
+from .requantization import are_shared
 from .tracing import Placement, as_integers, storage_id
 
 MAX_BYTES: Final = 1 << 16
@@ -57,9 +58,13 @@ class Formula:
     operations: list[_Operation]
     buffers: list[torch.Tensor]
     """The bytes that each buffer had when it was first used."""
+    shared: frozenset[str] = frozenset()
+    """The inputs with which the engine requantizes the weights. The formula holds only while that changes none."""
 
     def __call__(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Return the outputs, or None if the engine might take another branch for these inputs."""
+        if not all(are_shared(inputs[name].expand(self.inputs[name].shape)) for name in self.shared):
+            return None
         buffers = [each.clone() for each in self.buffers]
         for name, view in self.inputs.items():
             view.of(buffers).copy_(inputs[name].detach())
@@ -79,9 +84,9 @@ class Formula:
 class Recorder(TorchDispatchMode):
     """Records the operations that depend on some tensors. Raises ValueError for one that the host cannot repeat."""
 
-    def __init__(self) -> None:
+    def __init__(self, shared: frozenset[str] = frozenset()) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.formula = Formula({}, {}, [], [])
+        self.formula = Formula({}, {}, [], [], shared)
         self._buffers: dict[int, tuple[int, torch.UntypedStorage]] = {}
         """The number of each storage that is followed. Holding the storage keeps its ID unique."""
 
@@ -96,9 +101,12 @@ class Recorder(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        operands = {storage_id(each) for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)}
+        tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)]
+        operands = set(map(storage_id, tensors))
         if operands.isdisjoint(self._buffers) or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
+        if self.formula.shared and any(each.dim() > 1 and storage_id(each) not in self._buffers for each in tensors):
+            return func(*args, **kwargs)  # a step of the requantization
         if func.namespace != "aten":
             raise ValueError(f"the post-processing passes per-tensor scales to {func}, which may need the device")
         arguments = tree_map(self._recorded, (args, kwargs))
@@ -190,7 +198,9 @@ class Derivation:
         self, loaded: Mapping[str, torch.Tensor], gains: Sequence[int] = ()
     ) -> list[tuple[torch.Tensor, torch.Tensor]]:
         for name in self.formula.inputs.keys() - loaded.keys():
-            other = self._held(name, self.formula.inputs[name])
+            other = self._held(name, view := self.formula.inputs[name])
+            if other is None:  # of FP8's input scales, engines keep only the largest
+                other = self._held(name, replace(view, shape=()))
             self._others[name] = None if other is None else other.to(_HOST, copy=True)
         values = self.replay(loaded, gains) or {}
         pairs = [(self._held(name, self.formula.outputs[name]), value) for name, value in values.items()]

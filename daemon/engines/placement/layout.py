@@ -31,6 +31,7 @@ from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import Repacker
+from .requantization import are_shared, powers_of_two
 from .tracing import Field, Indices, Placement, as_integers, encode, model_tensors, read_units, tensor_format, trace
 
 Checkpoint = Mapping[str, torch.Tensor]
@@ -54,8 +55,8 @@ class _Findings:
     unequal: list[str] = dataclasses.field(default_factory=list)
     """Matrices of unquantized modules that differ."""
     rounded: set[str] = dataclasses.field(default_factory=set)
-    unrounded: set[str] = dataclasses.field(default_factory=set)
-    """Modules that the engine requantizes, because their scales are no powers of two."""
+    requantized: dict[str, Cause] = dataclasses.field(default_factory=dict)
+    """Probed modules that the engine requantizes because of their scales."""
     underived: set[str] = dataclasses.field(default_factory=set)
     """Modules whose formula does not give the tensors that they hold."""
     refreshable: set[torch.nn.Module] = dataclasses.field(default_factory=set)
@@ -108,6 +109,8 @@ class Layout:
         for name in self.trace.sources:
             self._parameters.setdefault(_module(name), []).append(name)
         self._repackings: dict[str, Repacking] = {}
+        self._shared: dict[str, list[Placement]] = {}
+        """The loader's copies into each parameter of scales that must be shared, if all are known."""
         self._derivations: dict[str, Derivation] = {}
         self._deriving: list[Derivation] = []
         """The derivations whose tensors are direct."""
@@ -118,6 +121,8 @@ class Layout:
         self._found = _Findings()
         self._requantized: set[str] = set()
         """Quantized modules that could not be probed and once differed. A later match may be chance."""
+        self._curable: set[str] = set()
+        """Modules that a reload may leave as they are stored, although the last load did not."""
         self._reloaded: tuple[str, ...] = ()
         self._reloads: dict[str, set[str]] = {}
         """For each tensor that is repacked or in a derivation, all tensors that must be reloaded with it."""
@@ -164,6 +169,8 @@ class Layout:
             found = self._compare(checkpoint)
         found.refreshable.update(self._repacker.refreshable(self._model) if self._repacker else ())
         self.unequal = found.unequal
+        # A load before the plugin's may have rescaled blocks whose scales were powers of two.
+        self._curable = set(found.requantized if after_delta else found.differing)
         self._requantized |= set(filter(self._is_quantized, found.differing - self._repackings.keys()))
         self._found, self.rounded_scales = found, found.rounded
         self._classify()
@@ -179,6 +186,21 @@ class Layout:
         """Adapt the placements to the gains of some modules that were just reloaded. `calibrate` must follow."""
         if self._fit_gains(reloaded, checkpoint):
             self._classify()
+
+    def newly_requantized(self, reloaded: set[str], checkpoint: Checkpoint) -> str:
+        """Return a module with direct tensors that the engine has requantized in a reload of some tensors, or ""."""
+        for module in self._requantizable(self._repackings, reloaded):
+            if any(not self.direct.keys().isdisjoint(self.trace.sources[name]) for name in self._fed(module)):
+                scales = {f"{module}.{name}" for name in self._repackings[module].rounded} - self.trace.derived
+                if self._requantizes(module, checkpoint) or not self.holds(
+                    checkpoint, scales & self._placements.keys()
+                ):
+                    return module
+        return ""
+
+    def may_patch_more(self, reloaded: set[str], checkpoint: Checkpoint) -> bool:
+        """Return whether a reload of some tensors has ended a module's requantization. `calibrate` should follow."""
+        return not all(self._requantizes(each, checkpoint) for each in self._requantizable(self._curable, reloaded))
 
     def underived(self, begin: int, end: int, total: int) -> set[str]:
         """Check the derivations that belong to one slice of a pass. Return a tensor of each that does not hold."""
@@ -266,6 +288,32 @@ class Layout:
     def _fed(self, module: str) -> list[str]:
         return self._parameters.get(module, [])
 
+    def _requantizable(self, modules: Iterable[str], reloaded: set[str]) -> list[str]:
+        """Return the reloaded ones among some modules whose scales decide whether the engine requantizes them."""
+        return [
+            module
+            for module in modules
+            if (repacking := self._repackings.get(module))
+            and (repacking.rounded or repacking.shared)
+            and all(self.trace.sources[name] <= reloaded for name in self._fed(module))
+        ]
+
+    def _requantizes(self, module: str, checkpoint: Checkpoint) -> Cause | None:
+        """Return why a checkpoint's scales make the engine requantize a probed module, or None if they do not."""
+        repacking = self._repackings[module]
+        for name in repacking.rounded:
+            if not all(
+                powers_of_two(checkpoint[each]).all() for each in self.trace.sources.get(f"{module}.{name}", ())
+            ):
+                return Cause.ROUNDED
+        for name in repacking.shared:
+            scales = torch.zeros_like(self._as_loaded[module][name].data, device="cpu")
+            for each in self._shared.get(f"{module}.{name}", ()):
+                _copy(each, checkpoint, scales)
+            if not are_shared(scales):
+                return Cause.FUSED_SCALES
+        return None
+
     def _is_refilled(self, module: str) -> bool:
         """Return whether a load fills each parameter that a module's post-processing has converted and still needs."""
         own, fed = _own(self._modules[module]), self._fed(module)
@@ -302,6 +350,8 @@ class Layout:
                 self._derive(name, learned[kind], copies)
             for parameter, copied in copies.items():
                 attribute = parameter.rpartition(".")[2]
+                if attribute in learned[kind].shared and parameter not in self.trace.derived:
+                    self._shared[parameter] = copied
                 moves = learned[kind].moves.get(attribute, [])
                 if copied and moves and (name in self._derivations or attribute not in learned[kind].gains):
                     with contextlib.suppress(IrregularError):
@@ -324,6 +374,8 @@ class Layout:
             if (
                 sum(each.size for each in copied) == meta.numel()
                 and parameter not in self.trace.derived
+                # Engines keep the largest of FP8 experts' input scales, and branch only to warn that they differ.
+                and not (repacking.shared and name.endswith("_input_scale"))
                 and all(is_tensor_scale(each.tensor, self._layout[each.tensor]) for each in copied)
             ):
                 on_host = parameter + _ON_HOST
@@ -364,9 +416,7 @@ class Layout:
         """Return what loading a checkpoint makes of a derivation's `loaded`."""
         scales = {name: each.clone() for name, each in derivation.loaded.items()}
         for each in derivation.placements:
-            sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
-            copy = scales[each.parameter.removesuffix(_ON_HOST).rpartition(".")[2]].view(-1)
-            copy[targets] = checkpoint[each.tensor].reshape(-1)[sources].to(copy.dtype)
+            _copy(each, checkpoint, scales[each.parameter.removesuffix(_ON_HOST).rpartition(".")[2]])
         return scales
 
     def _unloaded_scales(self, checkpoint: Checkpoint) -> list[str]:
@@ -402,6 +452,11 @@ class Layout:
                 gain.choose_witness()
             if not derivation.holds() or any(each.witness is None for each in derivation.gains):
                 found.underived.add(module)
+        for module in self._repackings:
+            breathe()
+            if cause := self._requantizes(module, checkpoint):
+                found.differing.add(module)
+                found.requantized[module] = cause
         samples: dict[Hashable, tuple[Indices, Indices]] = {}
         for parameter, placements in self._placements.items():
             breathe()
@@ -413,12 +468,12 @@ class Layout:
             scales = rounded or (
                 quantized and "scale" in attribute and self._layout[placements[0].tensor][0].itemsize > 1
             )
-            if rounded or (scales and not repacking):
-                exact = {name for name in self.trace.sources[parameter] if powers_of_two(checkpoint[name]).all()}
-                found.rounded |= exact
-                if rounded and exact != self.trace.sources[parameter]:
-                    found.differing.add(module)
-                    found.unrounded.add(module)
+            if rounded and module not in found.requantized:
+                found.rounded |= self.trace.sources[parameter]
+            elif scales and not repacking:
+                found.rounded |= {
+                    name for name in self.trace.sources[parameter] if powers_of_two(checkpoint[name]).all()
+                }
             for group in _alike(placements, everything=scales):
                 key = group[0].axes, group[0].copies, scales
                 if key not in samples:
@@ -497,7 +552,7 @@ class Layout:
         """
         sources = self.trace.sources
         refreshable = {name for name in self._parameters if self._modules[name] in self._found.refreshable}
-        explained = refreshable | self._found.unrounded  # the latter are reloaded whole, and have a remedy
+        explained = refreshable | self._found.requantized.keys()  # the latter are reloaded whole, and have a remedy
         derived = (name for name in self.trace.derived if _module(name) not in explained)
         computed = self.trace.opaque.union(*map(sources.__getitem__, derived))
         scales = {name for name in computed if is_tensor_scale(name, self._layout[name])}
@@ -543,8 +598,8 @@ class Layout:
         found, probed = self._found, module in self._repackings
         if getattr(getattr(self._modules[module], "cpu_linear", None), "__closure__", None):
             return loaded, Cause.CONVERTED  # vLLM's CPU kernels keep a packed copy there
-        if module in found.unrounded:
-            return loaded, Cause.ROUNDED
+        if module in found.requantized:
+            return loaded, found.requantized[module]
         default = Cause.KERNEL if probed else Cause.UNPROBED
         parameters = self._as_loaded.get(module) or _own(self._modules[module])
         if not (self._is_quantized(module) or any(each.dim() > 2 for each in parameters.values())):
@@ -663,6 +718,12 @@ def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hash
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())
 
 
+def _copy(placement: Placement, checkpoint: Checkpoint, parameter: torch.Tensor) -> None:
+    """Repeat a loader's copy into a small parameter on the host."""
+    sources, targets = map(torch.from_numpy, placement.elements(np.arange(placement.size)))
+    parameter.view(-1)[targets] = checkpoint[placement.tensor].reshape(-1)[sources].to(parameter.dtype)
+
+
 def _offsets(placement: Placement, ordinals: Indices) -> tuple[Indices, Indices]:
     return dataclasses.replace(placement, source_offset=0, target_offset=0).elements(ordinals)
 
@@ -693,12 +754,6 @@ def _has_hidden_state(module: torch.nn.Module) -> bool:
     """
     method = getattr(module, "quant_method", None)
     return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
-
-
-def powers_of_two(values: torch.Tensor) -> torch.Tensor:
-    """Return which values are positive powers of two."""
-    exact: torch.Tensor = values.float().frexp().mantissa == 0.5
-    return exact
 
 
 def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:

@@ -28,6 +28,7 @@ from .gains import UNSIGNED_E5M3, field_with
 from .module_state import held_tensors
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import Repacker, copy_module, discard, like, process_copy
+from .requantization import SHARED_EXPONENTS
 from .tensor_search import Key, floats, helpers
 from .tracing import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
 
@@ -60,6 +61,8 @@ class Repacking:
     """What the engine computes from all other parameters, if these are only per-tensor scales."""
     gains: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
     """The moved parameters that have a `Gain`, with the outputs of the formula that it divides."""
+    shared: frozenset[str] = frozenset()
+    """Per-tensor scales for which `are_shared` must hold. Others make the engine requantize the module."""
 
 
 class _Values(NamedTuple):
@@ -160,12 +163,28 @@ class _Probe:
             elif [move.field for move in found[name]] == [UNSIGNED_E5M3]:
                 found = {name: [dataclasses.replace(found[name][0], field=field_with(1), _known={})]}
                 moves |= found if self._confirm(found, (), {}, constant) else {}
-        while moves and (dependent := self._dependent(moves, rounded, constant)):
+        shared = frozenset(name for name in self._loaded if self._requantizes(name, moves, constant))
+        moves = {name: each for name, each in moves.items() if name not in shared}
+        while moves and (dependent := self._dependent(moves, rounded, shared, constant)):
             moves = {name: each for name, each in moves.items() if name not in dependent}
-        formula, gains = self._formula(moves, constant), self._gains(moves, constant)
+        formula, gains = self._formula(moves, shared, constant), self._gains(moves, constant)
         if not all(formula and each and each <= formula.outputs.keys() for each in gains.values()):
             moves, formula, gains = {name: each for name, each in moves.items() if name not in gains}, None, {}
-        return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains)
+        return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains, shared)
+
+    def _requantizes(self, name: str, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> bool:
+        """Return whether a parameter has a scale for each part of an FP8 weight, and can change that weight."""
+        scales, weight = self._loaded[name], name.removesuffix("_scale")
+        if weight not in moves or not _is_scalars(name, scales):
+            return False
+        if self._loaded[weight].dtype != torch.float8_e4m3fn or scales.dim() != self._loaded[weight].dim() - 1:
+            return False
+        indices = np.arange(scales.numel())
+        tiny = torch.from_numpy((indices + 1) * 2.0**-60).to(scales.dtype)
+        try:
+            return Key("", moves[weight][0].attribute) in self._changes({name: _Values(indices, tiny)}, constant)
+        except IrregularError:  # too many words change
+            return True
 
     def _gains(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> dict[str, frozenset[str]]:
         """Return the block scales that are held the same when all are halved, with the tensors that change instead."""
@@ -178,13 +197,15 @@ class _Probe:
                     gains[name] = changed
         return gains
 
-    def _formula(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> Formula | None:
+    def _formula(
+        self, moves: Mapping[str, list[Rearrangement]], shared: frozenset[str], constant: _Snapshot
+    ) -> Formula | None:
         """Record what becomes of the parameters that are not moved. Return None unless it explains all changes."""
         rest = {name: each for name, each in self._loaded.items() if name not in moves and each.numel()}
         if not (moves and rest and all(_is_scalars(name, each) for name, each in rest.items())):
             return None
         inputs = {name: _uniform(each, self._random.uniform(0.1, 0.9)) for name, each in rest.items()}
-        recorder = Recorder()
+        recorder = Recorder(shared)
         try:
             for key, tensor in self._pass(inputs, recorder):
                 recorder.note(key.attribute, tensor)
@@ -195,10 +216,12 @@ class _Probe:
         moved = {Key("", move.attribute) for each in moves.values() for move in each}
         return recorder.formula if changed.keys() <= outputs <= self._targets - moved else None
 
-    def _dependent(self, moves: dict[str, list[Rearrangement]], rounded: set[str], constant: _Snapshot) -> list[str]:
+    def _dependent(
+        self, moves: dict[str, list[Rearrangement]], rounded: set[str], shared: frozenset[str], constant: _Snapshot
+    ) -> list[str]:
         """Return the parameters whose result depends on other parameters, such as scales that are multiplied."""
         others = {
-            name: self._draw(name, rounded=False)
+            name: self._draw_shared(name) if name in shared else self._draw(name, rounded=False)
             for name, parameter in self._loaded.items()
             if name not in moves and parameter.numel() and parameter.dtype.is_floating_point
         }
@@ -268,6 +291,14 @@ class _Probe:
         exponents[-1] = 3.7  # among the markers the first is the largest, so a maximum would look like its copy
         signs = self._random.choice([-1, 1], indices.size) if signed else 1
         return _Values(indices, torch.from_numpy(signs * 2 ** (exponents.round() if rounded else exponents)).to(dtype))
+
+    def _draw_shared(self, name: str) -> _Values:
+        """Return a random scale for each fused matrix. The first is near the smallest that may be shared."""
+        parameter = self._loaded[name]
+        exponents = self._random.uniform(*SHARED_EXPONENTS, prod(parameter.shape[:-1]))
+        exponents[0] = SHARED_EXPONENTS[0] + 0.1
+        values = torch.from_numpy(2 ** exponents.repeat(parameter.shape[-1]))
+        return _Values(np.arange(parameter.numel()), values.to(parameter.dtype))
 
     def _snapshot(self, inputs: Mapping[str, _Values]) -> _Snapshot:
         """Post-process these inputs, and copy the outputs to host memory. A constant chunk is stored as one word."""
