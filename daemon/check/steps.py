@@ -98,11 +98,12 @@ def _change_of(region: Region) -> _Change | None:
         return None
     kind, name, is_matrix = ALL_DTYPES[region.dtype].kind, region.name.rpartition(".")[2], len(region.shape) > 1
     if is_scale := "scale" in name:
-        if not is_matrix or name.endswith(("global_scale", "scale_2", "input_scale")):
+        is_per_channel = name == "weight_scale" and region.shape > (1,)
+        if not (is_matrix or is_per_channel) or name.endswith(("global_scale", "scale_2", "input_scale")):
             return None
         kind = Kind.F8_E8M0 if kind is Kind.U8 else kind
     if kind in FLOAT_FIELDS and kind is not Kind.F4:
         exponent_bits, mantissa_bits = FLOAT_FIELDS[kind]
         bit = mantissa_bits if is_scale else max(mantissa_bits - 1, 0)
         return _Change(width_bytes(kind), bit, exponent_bits, mantissa_bits)
-    return _Change(1, 0) if is_matrix and name.endswith(("weight", "_packed", "_blocks")) else None
+    return _Change(1, 0) if is_matrix and name.endswith(("weight", "_packed", "_blocks", "_proj")) else None

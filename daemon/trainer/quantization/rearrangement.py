@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from ..file_cast import cast_spec
 from ..layout_check import Known
-from ..tensors.arrays import Spec, shared_spec
+from ..tensors.arrays import Spec, planned_spec, shared_spec
 from ..tensors.description import Export, Group, View
 from .blocks import as_torch
 
@@ -125,6 +125,21 @@ class ServedNames:
             elif operations - _STACKING:
                 reorderings.append(each)
         return renamings, reorderings
+
+
+def unsplit(export: Export, served: Known) -> Export:
+    """Keep a model's stacks of experts whole if they are served so, although transformers would save them split."""
+    specs: dict[str, Spec] = {}
+    groups = []
+    for group in export.groups:
+        name = next(iter(group.inputs), "")
+        if group.views and len(served.get(name, ("", ()))[1]) == 3 and served.keys().isdisjoint(group.outputs):
+            groups.append(Group.unchanged(name, group.inputs[name]))
+            specs[name] = planned_spec(name, group.inputs[name], export.cast)
+        else:
+            groups.append(group)
+            specs |= {key: export.specs[key] for key in group.outputs}
+    return replace(export, groups=groups, specs=specs)
 
 
 def rearranged(export: Export, changes: Mapping[str, Parts]) -> Export:

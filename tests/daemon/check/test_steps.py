@@ -6,7 +6,7 @@ from patchswarm.daemon.check.steps import PERIOD, Steps
 from patchswarm.storage.checkpoint.reader import scan
 
 torch = pytest.importorskip("torch")
-from safetensors.torch import load, save_file  # noqa: E402
+from safetensors.torch import load_file, save_file  # noqa: E402
 
 FLOATS = (torch.bfloat16, torch.float16, torch.float32, torch.float64, torch.float8_e4m3fn, torch.float8_e5m2)
 
@@ -17,7 +17,8 @@ def stepped(folder, tensors, count, piece=1 << 22):
         out, steps = memoryview(bytearray(source.layout.size)), Steps(source, count)
         for at in range(0, len(out), piece):
             steps.read_into(0, at, out[at : at + piece])
-    return load(bytes(out))
+    (result := folder.with_suffix(".stepped")).write_bytes(out)
+    return {name: each.clone() for name, each in load_file(result).items()}
 
 
 @pytest.mark.parametrize("dtype", FLOATS)
@@ -51,12 +52,17 @@ def test_packed_weights_and_block_scales_change_and_indices_and_global_scales_do
         "a.up_blocks": full(6, torch.uint8),
     }
     changing |= {"a.weight_scale_inv": full(0.25, torch.float32), "a.up_scales": full(120, torch.uint8)}
+    changing |= {"b.weight": full(6, torch.int8), "b.down_proj": full(6, torch.uint8)}
+    changing |= {"b.scale": full(0.25, torch.float8_e8m0fnu), "b.weight_scale": full(0.25, torch.float32, 2)}
     fixed = {
+        "a.weight_scale": full(0.25, torch.float32, 1),
         "a.g_idx": full(6, torch.int32, 4),
         "a.tid2eid": full(6, torch.int64),
         "a.weight_shape": full(6, torch.int64, 2),
     }
     fixed |= {f"a.{name}": full(1, torch.float32, 1) for name in ("weight_scale_2", "k_scale", "rotary_emb.inv_freq")}
     found = stepped(tmp_path, changing | fixed, 1)
-    assert [found[name][0].tolist() for name in changing] == [[7, 6]] * 3 + [[0.125, 0.25], [121, 120]]
+    packed, scales = [7, 6], [0.125, 0.25]
+    expected = [packed, packed, packed, scales, [121, 120], packed, packed, scales, scales]
+    assert [found[name].float().flatten()[:2].tolist() for name in changing] == expected
     assert all(torch.equal(found[name], each) for name, each in fixed.items())

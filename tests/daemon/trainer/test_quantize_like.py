@@ -356,6 +356,14 @@ def test_stacked_experts_are_split_as_the_served_checkpoint_has_them(publisher, 
     assert tensors_of(head.path(2)) == tensors_of(head.path(1))
 
 
+def test_a_model_s_experts_stay_stacked_if_they_are_served_so(publisher, head, model, served, tmp_path):
+    save_file(model.state_dict(), tmp_path / "plain" / "model.safetensors")
+    reference, name = served("fp8"), "model.layers.0.mlp.experts.gate_up_proj"
+    publisher.publish_model(step(model.float(), 1e-3), quantize_like=reference)
+    assert layout(head.path()) == layout(reference)
+    assert torch.equal(read_tensors(head.path())[name], model.state_dict()[name].bfloat16())
+
+
 @pytest.mark.parametrize(
     ("name", "tensors", "scheme", "message"),
     [
@@ -366,12 +374,12 @@ def test_stacked_experts_are_split_as_the_served_checkpoint_has_them(publisher, 
         ("int4", {"weight_shape": torch.tensor([128, 64])}, {}, r"does not hold \[128, 64\] values of 4 bits"),
         ("int4", {"weight_zero_point": torch.zeros(16, 4)}, {}, "asymmetric groups"),
         ("int4", {"weight_g_idx": torch.zeros(128)}, {}, "reordered groups"),
-        ("nvfp4", {"pre_quant_scale": torch.ones(128)}, {}, "q_proj.pre_quant_scale"),
+        ("nvfp4", {"pre_quant_scale": torch.ones(128)}, {}, "rescaled inputs .*q_proj.pre_quant_scale"),
         ("nvfp4", {"weight_scale_2": None}, {}, "has no global scale"),
         ("nvfp4", {"weight_scale_2": torch.tensor(0.0)}, {}, "not one positive number"),
         ("nvfp4", {"weight_scale": None}, {}, "without scales of a known format"),
-        ("fp8", {"weight_scale_inv": torch.ones(128, 1)}, {}, "one scale per channel"),
-        ("fp8", {"weight_scale_inv": torch.ones(())}, {}, "one scale per tensor"),
+        ("fp8", {"weight_scale_inv": torch.ones(2, 2)}, {}, "no size that the configuration states"),
+        ("fp8", {"weight_scale_inv": torch.zeros(())}, {}, "not one positive number"),
         ("fp8", {"weight": torch.ones(128, 128)}, {}, "not a compressed matrix"),
         ("fp8", {}, {"config_groups": 3}, "config.json is not valid"),
     ],
