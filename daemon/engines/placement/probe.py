@@ -156,7 +156,7 @@ class _Probe:
             except IrregularError:
                 continue
             if self._confirm(found, (), {}, constant):
-                moves |= found
+                moves[name] = self._with_floor(name, found[name], constant)
             elif _is_wide(parameter.dtype) and self._confirm(found, {name}, {}, constant):
                 moves |= found
                 rounded.add(name)
@@ -171,6 +171,25 @@ class _Probe:
         if not all(formula and each and each <= formula.outputs.keys() for each in gains.values()):
             moves, formula, gains = {name: each for name, each in moves.items() if name not in gains}, None, {}
         return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains, shared)
+
+    def _with_floor(self, name: str, moves: list[Rearrangement], constant: _Snapshot) -> list[Rearrangement]:
+        """Add to the moves of a matrix's FP32 scales the value to which the engine raises a scale of 0, if any."""
+        scales = self._loaded[name]
+        is_plain = all(not each.field and self._held[each.attribute].dtype == torch.float32 for each in moves)
+        if not (is_plain and "scale" in name and scales.dim() > 1):
+            return moves
+        zero = _Values(np.zeros(1, np.int64), torch.zeros(1, dtype=scales.dtype, device="cpu"))
+        try:
+            changes = self._changes({name: zero}, constant)
+        except IrregularError:  # the engine rejects it
+            return moves
+        floors = {key.attribute: float(each.new.astype(np.int32).view(np.float32)[0]) for key, each in changes.items()}
+        return [
+            dataclasses.replace(each, field=Field(torch.float32, 0, 32, floor=floors[each.attribute]), _known={})
+            if floors.get(each.attribute, 0) > 0
+            else each
+            for each in moves
+        ]
 
     def _requantizes(self, name: str, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> bool:
         """Return whether a parameter has a scale for each part of an FP8 weight, and can change that weight."""

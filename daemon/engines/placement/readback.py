@@ -56,8 +56,7 @@ def sources_of(placements: Sequence[Placement], dtype: torch.dtype, dtypes: Mapp
     split: dict[tuple[Any, ...], dict[int, list[Placement]]] = {}
     for each in placements:
         field = each.field
-        is_recoded = field and (field.fnuz or field.table)
-        if is_recoded or not _is_exact(dtype, field.dtype if field else dtypes[each.parameter]):
+        if (field and field.recodes) or not _is_exact(dtype, field.dtype if field else dtypes[each.parameter]):
             return []
         if field and field.bits != 8 * field.dtype.itemsize:
             key = field.bits, each.parameter, each.source_offset, each.axes, each.copies

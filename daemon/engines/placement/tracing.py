@@ -57,6 +57,13 @@ class Field(NamedTuple):
     """
     table: bytes = b""
     """What the kernel stores for each of the 256 values of a byte, if it recodes them. Nor is that read back."""
+    floor: float = 0
+    """If it is not 0, smaller values are raised to this one. FlashInfer's kernels give NaN for tiny scales."""
+
+    @property
+    def recodes(self) -> bool:
+        """Whether `cast` does more than change the dtype."""
+        return bool(self.fnuz or self.table or self.floor)
 
     def cast(self, values: torch.Tensor) -> torch.Tensor:
         """Return the elements, in `dtype`, from which the field takes its bits. The values are on the host."""
@@ -65,7 +72,7 @@ class Field(NamedTuple):
             recoded = np.frombuffer(self.table, np.uint8).take(values.view(torch.uint8).numpy())
             return torch.from_numpy(recoded).view(self.dtype)
         if not self.fnuz:
-            return values
+            return values.clamp(self.floor) if self.floor else values
         if self.dtype == torch.float8_e4m3fn:
             bits = as_integers(values).numpy()  # several times faster than torch, and verification casts every byte
             return torch.from_numpy(np.asarray(bits * (bits != 0x80))).view(self.dtype)

@@ -63,7 +63,7 @@ class _Reading(NamedTuple):
     @classmethod
     def of(cls, shape: Shape, kind: ConversionKind) -> _Reading:
         field = kind.field or Field(kind.target, 0, kind.bits)
-        cast = field if field.dtype != kind.source or field.fnuz or field.table else None
+        cast = field if field.dtype != kind.source or field.recodes else None
         nibbles, stored = kind.bits // 4, 2 * field.dtype.itemsize
         *outer, run = by_target(shape.axes)
         count = 1

@@ -23,7 +23,7 @@ def sglang_hooks(monkeypatch, release):
 
 
 @pytest.mark.parametrize("arguments", [(), (SimpleNamespace(action=METHOD),), (1, 2, 3)])
-@pytest.mark.parametrize(("release", "count"), [("0.5.23", 1), ("0.0.0.dev0", 10), ("2.0.0", 10)])
+@pytest.mark.parametrize(("release", "count"), [("0.5.23", 1), ("0.0.0.dev0", 11), ("2.0.0", 11)])
 def test_every_sglang_hook_passes_a_call_on_that_it_does_not_understand(monkeypatch, release, count, arguments):
     hooks, owner = sglang_hooks(monkeypatch, release), object()
     assert len(hooks) == count

@@ -89,6 +89,10 @@ def from_peaks(weight, scales):
     weight.data = (blocks / scales).to(FP8).view(weight.shape)
 
 
+def with_floor(_, scales):
+    scales.clamp_(1e-10)
+
+
 def checkpoint(seed, scales, peak=448):
     random, tensors = torch.Generator().manual_seed(seed), {"norm": torch.arange(4.0) + seed}
     for part, scale in zip(PARTS, scales, strict=True):
@@ -108,10 +112,11 @@ async def reloads(rig, engine, *, files):
 
 
 @pytest.mark.parametrize("files", [True, False])
-async def test_blocks_that_the_engine_would_rescale_may_come_and_go(rig, files):
-    steps = [(0.5, 448), (0.5, 224), (2.0**-30, 448), (0.0, 0), (1.0, 3), (0.25, 448)]
+@pytest.mark.parametrize("convert", [unless_rounded(from_peaks), with_floor])
+async def test_blocks_that_the_engine_would_rescale_may_come_and_go(rig, convert, files):
+    steps = [(0.5, 448), (0.5, 224), (2.0**-40, 448), (0.0, 0), (1.0, 3), (0.25, 448)]
     versions = [checkpoint(seed, [[scale]] * 4, peak) for seed, (scale, peak) in enumerate(steps)]
-    await rig.start([Reloading(engine := Engine(unless_rounded(from_peaks), versions[0]))], versions)
+    await rig.start([Reloading(engine := Engine(convert, versions[0]))], versions)
     assert not any(await reloads(rig, engine, files=files))
 
 
