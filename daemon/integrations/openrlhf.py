@@ -45,6 +45,7 @@ def train_on_fleet(
     *,
     dtype: Any = "auto",
     quantize_like: _Name | None = None,
+    fp8_power_of_two: bool = False,
     model: str | None = None,
     token: str | None = None,
     ca_file: _Name | None = None,
@@ -58,6 +59,7 @@ def train_on_fleet(
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         dtype: As for `Publisher.publish`.
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
+        fp8_power_of_two: As for `Publisher.publish`.
         model: The served model name, if requests need one.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
@@ -85,7 +87,9 @@ def train_on_fleet(
         mode = None if getattr(args.algo.advantage, "is_correction_level", "") == "off" else "processed_logprobs"
         declare(publisher, engine_settings, {"logprobs_mode": mode, "dtype": "bfloat16", "max_model_len": max_length})
         strategy = get_strategy(args)
-        strategy.setup_distributed = _FleetSetup(strategy, publisher, dtype, quantize_like)
+        strategy.setup_distributed = _FleetSetup(
+            strategy, publisher, dtype, quantize_like, fp8_power_of_two=fp8_power_of_two
+        )
         return strategy
 
     def create_engines(count: int, *_: Any, agent_func_path: str | None, remote_rm_url: Any, **__: Any) -> list[Any]:
@@ -118,6 +122,7 @@ def publish_saves(
     dtype: Any = None,
     keep: Sequence[str] = (),
     quantize_like: _Name | None = None,
+    fp8_power_of_two: bool = False,
 ) -> Any:
     """Publish each model that `strategy` saves, except the critic, with its directory's name as the label.
 
@@ -126,7 +131,9 @@ def publish_saves(
     """
     warn_if_untested("openrlhf")
     if not isinstance(strategy.save_model, PublishingSave):
-        strategy.save_model = PublishingSave(strategy, publisher_for(stream), dtype, keep, quantize_like)
+        strategy.save_model = PublishingSave(
+            strategy, publisher_for(stream), dtype, keep, quantize_like, fp8_power_of_two=fp8_power_of_two
+        )
     return strategy
 
 
@@ -140,11 +147,14 @@ class PublishingSave:
         dtype: Any = None,
         keep: Sequence[str] = (),
         quantize_like: _Name | None = None,
+        *,
+        fp8_power_of_two: bool = False,
     ) -> None:
         self.strategy = strategy
         self.publisher = publisher_for(publisher)
         self.save = strategy.save_model
         self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
+        self._format |= {"fp8_power_of_two": True} if fp8_power_of_two else {}
 
     def __call__(self, model: Any, tokenizer: Any, output_dir: Any, **kwargs: Any) -> None:
         """Save on all ranks, then publish on rank 0."""
@@ -161,10 +171,19 @@ class PublishingSave:
 class PublishingSetup:
     """A strategy's `setup_distributed`, which each Ray actor calls first. It replaces the broadcast in that process."""
 
-    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any, quantize_like: _Name | None = None) -> None:
+    def __init__(
+        self,
+        strategy: Any,
+        publisher: Publisher,
+        dtype: Any,
+        quantize_like: _Name | None = None,
+        *,
+        fp8_power_of_two: bool = False,
+    ) -> None:
         self._setup = strategy.setup_distributed
         self._publisher = publisher_for(publisher, awaits_copy=True)
         self._format: dict[str, Any] = {"dtype": dtype, "quantize_like": quantize_like}
+        self._format |= {"fp8_power_of_two": True} if fp8_power_of_two else {}
         self._updates = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:

@@ -17,6 +17,7 @@ from ..errors import BadInputError, DaemonError
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
+from ..trainer.scale_rule import check_power_of_two
 from .host_settings import Choice, declare
 from .releases import warn_if_untested
 from .settings import publisher_for
@@ -42,7 +43,7 @@ class PatchswarmCallback:
         label: The versions' label, in which {step} is replaced.
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
-        fp8_power_of_two: See `Publisher.publish_model`. Needs `fp8_block`.
+        fp8_power_of_two: See `Publisher.publish`. Needs `quantize_like` or `fp8_block`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
         engine_settings: A mapping of settings that the hosts must have. True binds them to those of a FleetRollout,
@@ -76,9 +77,7 @@ class PatchswarmCallback:
                 "fp8_block needs every_steps: saved checkpoints are not quantized",
                 remedy="pass every_steps, or use quantize_like",
             )
-        if fp8_power_of_two and fp8_block is None:
-            remedy = "pass fp8_block=128 too" if quantize_like is None else "leave it out, as quantize_like implies it"
-            raise BadInputError("fp8_power_of_two needs fp8_block", remedy=remedy)
+        check_power_of_two(fp8_power_of_two, fp8_block, quantize_like)
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):
@@ -94,6 +93,7 @@ class PatchswarmCallback:
         self._stream = stream if isinstance(stream, str) else None
         self._every_steps = every_steps
         self._format: dict[str, Any] = {"dtype": dtype, "keep": keep, "quantize_like": quantize_like}
+        self._format |= {"fp8_power_of_two": True} if fp8_power_of_two else {}  # a subclass may not take it
         self._label = label
         self._fp8: dict[str, Any] = {"fp8_block": fp8_block, "fp8_power_of_two": fp8_power_of_two}
         self._blocking = blocking

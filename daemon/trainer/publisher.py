@@ -53,6 +53,7 @@ from .metrics import TrainerMetrics
 from .outage import TRANSIENT, Patience
 from .retry import Attempts
 from .saved import Prepared, SavedCheckpoint, unquantized_base
+from .scale_rule import Rule, check_power_of_two
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
 from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied
@@ -219,6 +220,7 @@ class Publisher:
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
         quantize_like: _Name | None = None,
+        fp8_power_of_two: bool = False,
     ) -> int:
         """Publish tensors or a checkpoint directory, and return the new version's number.
 
@@ -236,7 +238,9 @@ class Publisher:
             allow_incomplete: Publish even if shards are missing or tensors have lost their data.
             progress: Called while the daemon encodes.
             quantize_like: The directory or cached model ID of the quantized checkpoint that the engines serve. The
-                version gets its format, dtypes and configuration. Block FP8 gets scales that are powers of two.
+                version gets its format, dtypes and configuration, and its scales while the weights fit them.
+            fp8_power_of_two: Give block FP8 scales that are powers of two from now on, for engines with DeepGEMM. If
+                the served ones are not, this rounds every weight again.
 
         Raises:
             BadTensorError: A value is not a whole tensor of a safetensors dtype, or does not fit `dtype`.
@@ -245,6 +249,7 @@ class Publisher:
             LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
         self.flush()
+        self._follow_stream(quantize_like, power_of_two=fp8_power_of_two)
         measure = self._metrics.recorder(base=base)
         if isinstance(source, str | os.PathLike):
             latest = self._known() if is_auto(dtype) else None
@@ -315,10 +320,10 @@ class Publisher:
                 allow_incomplete=allow_incomplete,
             )
             if collective.world_size() > 1:
-                return self._record(self._begin_distributed(export, request, gather=gather)())
+                return self._record(self._begin_distributed(export, request, quantize_like, gather=gather)())
         self.flush()
         request = replace(request, latest=self._known())
-        return self._record(self._publish_export(export(request.latest), request))
+        return self._record(self._publish_export(export(request.latest, self._scale_rule(quantize_like)), request))
 
     @naming_limits()
     @_timed
@@ -333,6 +338,7 @@ class Publisher:
         exclude: Sequence[str] = DEFAULT_EXCLUDES,
         allow_incomplete: bool = False,
         quantize_like: _Name | None = None,
+        fp8_power_of_two: bool = False,
     ) -> Future[int]:
         """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
 
@@ -340,6 +346,7 @@ class Publisher:
         waits for this one and raises its error. See `publish` for the arguments.
         """
         self.flush()
+        self._follow_stream(quantize_like, power_of_two=fp8_power_of_two)
         request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
             snapshot = self._saved(Path(source), request, exclude, keep, quantize_like).prepared(copy=True)
@@ -385,11 +392,12 @@ class Publisher:
                 label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete
             )
             if collective.world_size() > 1:
-                future = self._start(self._begin_distributed(plan, request, background=True), label)
+                future = self._start(self._begin_distributed(plan, request, quantize_like, background=True), label)
                 return None if collective.distributed().get_rank() else future
         self.flush()
         request = replace(request, latest=self._known())
-        return self._start(self._take(self._stage(plan(request.latest), request), request), label)
+        export = plan(request.latest, self._scale_rule(quantize_like))
+        return self._start(self._take(self._stage(export, request), request), label)
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -532,8 +540,25 @@ class Publisher:
             return contextlib.nullcontext()
         return calls_of(collective.distributed(), self.stream).counting(label, partial(fingerprint, model))
 
-    def _planner(self, model: Any, **options: Any) -> Callable[[Known | None], Export]:
-        return lambda latest: self._exporter.export(model, latest=latest, **options)
+    def _planner(self, model: Any, **options: Any) -> Callable[[Known | None, Rule | None], Export]:
+        return lambda latest, rule: self._exporter.export(model, latest=latest, scale_rule=rule, **options)
+
+    def _scale_rule(self, quantize_like: _Name | None) -> Rule | None:
+        if quantize_like is None:
+            return Rule.SERVED
+        scaling = self._exporter.reference(quantize_like).scaling
+
+        def ask() -> Rule | None:
+            self._patience.require_caught_up()
+            return scaling.rule_of(self.client, self.stream)
+
+        return scaling.rule if scaling.is_settled else self._patience.call(ask)
+
+    def _follow_stream(self, quantize_like: _Name | None, *, power_of_two: bool) -> None:
+        check_power_of_two(power_of_two, quantize_like)
+        if quantize_like is not None:
+            scaling = self._exporter.reference(quantize_like).scaling
+            scaling.follow(self._scale_rule(quantize_like), power_of_two=power_of_two)
 
     def _plan(
         self, source: _Tensors, request: _Request, keep: Sequence[str], quantize_like: _Name | None
@@ -551,8 +576,9 @@ class Publisher:
 
     def _begin_distributed(
         self,
-        plan: Callable[[Known | None], Export],
+        plan: Callable[[Known | None, Rule | None], Export],
         request: _Request,
+        quantize_like: _Name | None,
         *,
         background: bool = False,
         gather: bool = False,
@@ -586,11 +612,12 @@ class Publisher:
             request.progress,
             flush=self.flush,
             latest=self._known,
-            export=lambda latest: self._with_side_files(plan(latest), request),
+            export=lambda latest, rule=Rule.SERVED: self._with_side_files(plan(latest, rule), request),
             check=check,
             publish_alone=publish_alone,
             stage_alone=stage_alone if background else None,
             gather=gather,
+            scale_rule=None if quantize_like is None else partial(self._scale_rule, quantize_like),
             last=self.last,
             engine_settings=self._declarer.encoded,
         )

@@ -69,6 +69,12 @@ class SavedCheckpoint:
         latest = last_layout(self.client, self.stream, None) if is_auto(dtype) else None
         return replace(self, dtype=dtype, keep=keep, served=latest.known if latest else {})
 
+    def quantized_like(self, reference: Reference | None, *, power_of_two: bool) -> SavedCheckpoint:
+        """Return this checkpoint in the format of `reference`, if there is one, with the stream's rule for scales."""
+        if reference is not None:
+            reference.scaling.follow(reference.scaling.rule_of(self.client, self.stream), power_of_two=power_of_two)
+        return replace(self, reference=reference)
+
     def publish(self, send: Callable[[Path], PublishResult], *, base: bool = False) -> PublishResult:
         """Call `send` with the prepared directory, and again with a copy if the daemon cannot read the files.
 

@@ -18,6 +18,7 @@ _MIN_PATCH_BYTES: Final = 64 * 1024
 _MIN_FILE_BYTES: Final = 1024
 _MIN_CAUSE_SHARE: Final = 0.1
 _NAMED_FILES: Final = 4
+_SCALES: Final = ("_scale_inv", "weight_scale", "scales", ".w1.scale")
 
 
 def explain_large_patch(old: Layout, new: Layout, file_bytes: Mapping[int, int], damaged_blocks: int = 0) -> list[str]:
@@ -36,6 +37,11 @@ def explain_large_patch(old: Layout, new: Layout, file_bytes: Mapping[int, int],
         otherwise = f"{damaged_blocks} blocks of the previous version were damaged on this node and were sent in full"
     elif old != new and has_ambiguous_tensors(new):
         otherwise = "tensor names repeat across files; upgrade all nodes so that each is matched within its own file"
+    elif (quantized := _quantized_files(new)) and _quantized_files(old) not in ([], quantized):
+        otherwise = (
+            "the weights were requantized, with other scales or rounding than those of the previous version's "
+            "quantizer, which costs one large patch"
+        )
     causes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for number, size in file_bytes.items():
         file = new.files[number]
@@ -47,6 +53,11 @@ def explain_large_patch(old: Layout, new: Layout, file_bytes: Mapping[int, int],
         for cause, files in sorted(causes.items(), key=lambda each: -each[1].total())
         if files.total() >= _MIN_CAUSE_SHARE * total
     ]
+
+
+def _quantized_files(layout: Layout) -> list[File]:
+    """Return the files that hold scales of weights. One quantizer lays them out alike at each step."""
+    return [file for file in layout.files if any(region.name.endswith(_SCALES) for region in file.regions)]
 
 
 def _cause(file: File, patch_bytes: int, unmatched_bytes: int) -> str | None:

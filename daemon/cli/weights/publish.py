@@ -38,6 +38,7 @@ from . import publish_options
 @publish_options.dtype
 @publish_options.keep
 @publish_options.quantize_like
+@publish_options.fp8_power_of_two
 @publish_options.allow_incomplete
 @publish_options.engine_settings
 @options.staging
@@ -59,6 +60,7 @@ def publish(
     dtype: str | None,
     keep: tuple[str, ...],
     quantize_like: str | None,
+    fp8_power_of_two: bool,
     allow_incomplete: bool,
     engine_settings: dict[str, Any] | None,
     staging: Path | None,
@@ -78,7 +80,7 @@ def publish(
 
     if slime_delta and quantize_like is not None:
         raise click.UsageError("--quantize-like needs a whole checkpoint, so it cannot be used with --slime-delta")
-    client, reference = client_of(home, socket), publish_options.reference(quantize_like)
+    client, reference = client_of(home, socket), publish_options.reference(quantize_like, power_of_two=fp8_power_of_two)
     with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
         if slime_delta:
             from ...trainer.slime.reader import applied
@@ -106,7 +108,8 @@ def publish(
             )
 
         excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude
-        saved = SavedCheckpoint(directory, client, stream, staging, excluded, reference=reference)
+        saved = SavedCheckpoint(directory, client, stream, staging, excluded)
+        saved = saved.quantized_like(reference, power_of_two=fp8_power_of_two)
         result = saved.with_dtype(dtype, keep).publish(send, base=base)
     for warning in () if as_json else result.warnings:
         click.echo(f"warning: {console.printable(warning)}", err=True)

@@ -29,6 +29,11 @@ quantize_like = click.option(
     metavar="DIR",
     help="The quantized checkpoint that the engines serve. The version is quantized to its format, on the CPU.",
 )
+fp8_power_of_two = click.option(
+    "--fp8-power-of-two",
+    is_flag=True,
+    help="With --quantize-like, round block FP8's scales to powers of two, for engines with DeepGEMM.",
+)
 
 
 def _parse_settings(
@@ -50,10 +55,15 @@ engine_settings = click.option(
 )
 
 
-def reference(name: str | None) -> Reference | None:
+def reference(name: str | None, *, power_of_two: bool = False) -> Reference | None:
     """Read the checkpoint that --quantize-like names, if any. Raises BadInputError."""
     if name is None:
+        if power_of_two:
+            raise click.UsageError("--fp8-power-of-two needs --quantize-like")
         return None
     from ...trainer.export.model_export import open_reference
 
-    return open_reference(name)
+    found = open_reference(name)
+    if power_of_two:
+        found.scaling.needs_rounding()  # refuses other formats before any folder is read
+    return found

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
 @publish_options.dtype
 @publish_options.keep
 @publish_options.quantize_like
+@publish_options.fp8_power_of_two
 @publish_options.allow_incomplete
 @publish_options.engine_settings
 @click.option(
@@ -96,6 +97,7 @@ def watch(
     exclude: tuple[str, ...],
     weights_only: bool,
     quantize_like: str | None,
+    fp8_power_of_two: bool,
     state: Path | None,
     staging: Path | None,
     as_json: bool,
@@ -119,7 +121,8 @@ def watch(
         directory=directory.absolute(),
         exclude=(*DEFAULT_EXCLUDES, *exclude) if weights_only or not exclude else exclude,
         staging=staging,
-        reference=publish_options.reference(quantize_like),
+        fp8_power_of_two=fp8_power_of_two,
+        reference=publish_options.reference(quantize_like, power_of_two=fp8_power_of_two),
         **given,
     )
     socket = socket_of(home, socket)

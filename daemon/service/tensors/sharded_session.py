@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from ....protocol.chain.snapshot_policy import size_of
 from ....protocol.errors import MessageError, ProtocolError
 from ....protocol.sharding.records import Grant
-from ....protocol.wire.layout import Role
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
 from ....storage.checkpoint.reader import Source
@@ -45,6 +44,7 @@ from ...sharded.assembly import Assembled, Assembly
 from ...sharded.part import THREADS_PER_RANK, Part
 from ...sharded.run_queue import RunQueue
 from ...sharded.trainer_node import TrainerNode
+from ...trainer import scale_rule
 from ...trainer.sharded.lone_rank import LoneRank
 from ...trainer.transport import messages
 from .connection import Connection
@@ -88,9 +88,8 @@ class ShardedSessions:
         layout = await replica.metadata.layout_of(latest) if replica and latest else None
         if layout is None:
             head = self.remote_head(stream)
-            return await head.describe() if head else messages.Described(None)
-        tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)
-        return messages.Described({each.name: (each.dtype, each.shape) for each in tensors})
+            return await head.describe() if head else messages.Described(None, scale_rule.Rule.SERVED)
+        return scale_rule.describe(layout)
 
     async def publish_whole(
         self, stream: str, source: Source, request: PublishRequest, progress: Callable[[PublishProgress], None]

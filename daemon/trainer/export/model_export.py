@@ -22,6 +22,7 @@ from ...errors import BadInputError
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
+from ..scale_rule import Rule, check_power_of_two
 from ..tensors.arrays import DTYPES, Cast, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards
@@ -117,6 +118,7 @@ class ModelExporter:
         latest: Known | None = None,
         layout_change: bool = False,
         quantize_like: str | os.PathLike[str] | None = None,
+        scale_rule: Rule | None = Rule.SERVED,
     ) -> Export:
         """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
 
@@ -132,9 +134,7 @@ class ModelExporter:
         pretrained = adapter is None and _is_pretrained(model)
         if quantize_like is not None and adapter is not None:
             raise BadInputError("quantize_like cannot quantize an adapter", remedy="publish the merged model")
-        if fp8_power_of_two and fp8_block is None:
-            remedy = "pass fp8_block=128 too" if quantize_like is None else "leave it out, as quantize_like implies it"
-            raise BadInputError("fp8_power_of_two needs fp8_block", remedy=remedy)
+        check_power_of_two(fp8_power_of_two, fp8_block, quantize_like)
         if fp8_block is not None and not pretrained and (model is not None or side_files.CONFIG not in base.files):
             raise BadInputError(
                 "fp8_block needs a transformers model without adapters, or a mapping and side_files with a config.json",
@@ -153,6 +153,7 @@ class ModelExporter:
         _check_values(state)
         if quantize_like is not None:
             reference = self.reference(quantize_like)
+            reference.scaling.follow(scale_rule, power_of_two=fp8_power_of_two)
             state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
             cast = reference.cast(dtype, keep)
             export = _planned(model if pretrained else None, state, "auto", keep, reference.served, cast=cast)

@@ -22,8 +22,9 @@ from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
 from ..quantization.quantizer import Quantizer
-from ..quantization.rearrangement import ServedNames, rearranged
+from ..quantization.rearrangement import ServedNames, rearranged, unsplit
 from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
+from ..quantization.scaling import Scaling
 from ..tensors.arrays import Cast, Raw, Spec
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.stored import read, stored_in
@@ -52,6 +53,7 @@ class Reference:
     Attributes:
         served: The dtype and shape of each tensor that a trainer supplies, before quantization.
         files: The configuration, tokenizer and other side files.
+        scaling: How the scales are chosen. It must follow the stream before each publish.
     """
 
     CONFIGS: Final = frozenset({CONFIG, _MODELOPT})
@@ -76,12 +78,14 @@ class Reference:
         except UnknownFormatError as error:
             raise UnknownFormatError(f"cannot quantize like {self.directory}: {error.detail}") from None
         except (ValueError, TypeError, AttributeError) as error:
+            files = " or ".join(sorted(self.CONFIGS & self.files.keys()))
             raise BadInputError(
-                f"cannot quantize like {self.directory}: its {CONFIG} is not valid: {error}", remedy="correct the file"
+                f"cannot quantize like {self.directory}: its {files} is not valid: {error}", remedy="correct the file"
             ) from None
         self._weights = found.weights
         if not self._weights:
             raise UnknownFormatError(f"cannot quantize like {self.directory}: it has no quantized weight")
+        self.scaling = Scaling(self._weights, self._stored)
         self._storing = {name: list(each.specs(found.shapes[name])) for name, each in found.weights.items()}
         quantized = {key for keys in self._storing.values() for key in keys}
         plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
@@ -144,20 +148,24 @@ class Reference:
         If the export has side files, they must come from `side_files`. `is_tied` says whether the trainer's head is a
         copy of its embeddings, if that is known.
         """
+        export = export if export.specs.keys() <= self.served.keys() else unsplit(export, self.served)
+        scaling = self.scaling
         changes = self._names.changes(export.specs, lambda name: not _UNTRAINED.search(name))
         unplaced = [name for name, parts in changes.items() if not parts]
         heads = list(filter(_HEAD.fullmatch, unplaced))
         ignored = {*filter(_FREQUENCIES.search, unplaced), *(heads if is_tied else ())}
         dropped = [name for name in unplaced if name not in ignored]
-        if is_tied is False and (heads or not self._heads.isdisjoint(export.specs)):
+        source = rearranged(export, changes) if changes else export
+        if is_tied is False and (heads or not self._heads.isdisjoint(source.specs)):
             raise BadTensorError(
                 f"the model has a head of its own, but engines take that of {self.directory} from the embeddings",
                 remedy="name a quantized checkpoint whose head is not tied",
             )
-        source = rearranged(export, changes) if changes else export
         unknown = [name for name in dropped if name not in heads and not self._is_optional(name)]
         self._check({**export.specs, **source.specs}, unknown)
-        view = Quantizer(source, self._weights, self._required, self._identity).view()
+        view = Quantizer(
+            source, scaling.weights, self._required, self._identity + scaling.identity, scaling.served
+        ).view()
         lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]
         groups = [Group({}, [name], partial(self._carry, name)) for name in carried]
@@ -171,8 +179,8 @@ class Reference:
                 per_tensor={name: spec.dtype for name, spec in specs.items() if spec.dtype in FLOAT_BYTES},
                 is_exact=True,
             ),
-            warnings=[*export.warnings, *self._warnings],
-            metadata=METADATA,
+            warnings=[*export.warnings, *self._warnings, *scaling.warnings],
+            metadata={**METADATA, **scaling.rule.metadata},
             side_files=files,
             omitted=self._heads | ignored | set(heads),
             carried=tuple(name for name in carried if not _UNTRAINED.search(name)),
@@ -188,13 +196,15 @@ class Reference:
             )
         config = json.loads(self.files[CONFIG])
         scheme = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config")
+        scheme = scheme or config.get("compression_config")  # its name in early releases of compressed-tensors
         if not scheme and _MODELOPT not in self.files:
             raise BadInputError(
                 f"cannot quantize like {self.directory}: its {CONFIG} has no quantization_config",
                 remedy="name a quantized checkpoint, or publish without quantization",
             )
-        is_modelopt = _MODELOPT in self.files or "quant_algo" in (scheme or ())
-        return config, {"quant_method": "modelopt" if is_modelopt else "an unnamed method", **(scheme or {})}
+        scheme = {**json.loads(self.files.get(_MODELOPT, b"{}")), **(scheme or {})}
+        is_modelopt = _MODELOPT in self.files or not scheme.keys().isdisjoint(("quant_algo", "quantization"))
+        return config, {"quant_method": "modelopt" if is_modelopt else "an unnamed method", **scheme}
 
     def _is_optional(self, name: str) -> bool:
         return is_draft(name, self._config) or any(each.search(name) for each in (ENCODER, _PROJECTOR, _UNTRAINED))

@@ -1,4 +1,4 @@
-"""Quantize to FP8 E4M3 with one scale per square block. The product of a value and its scale is the weight.
+"""Quantize to FP8 E4M3 with one scale per block, row or tensor. A value times its scale is the weight.
 
 Quantization starts from the 16-bit weights, not the masters: a block's scale then stays the same until its largest
 16-bit value changes, which keeps patches small.
@@ -6,32 +6,46 @@ Quantization starts from the 16-bit weights, not the masters: a block's scale th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import torch
 
 from ..tensors.boxes import Box
-from .blocks import bands_of, peaks_of, torch_dtype
+from .blocks import bands_of, peaks_of, torch_dtype, trimmed
 
 FP8: Final = "F8_E4M3"
 
 _LARGEST: Final = 448.0
-_ROUNDS_TO_LARGEST: Final = 464.0
+ROUNDS_TO_LARGEST: Final = 464.0
 _SMALLEST_PEAK: Final = 1e-4
 """DeepGEMM's `per_block_cast_to_fp8` scales a block with a smaller peak as if it had this one."""
+SPARE_EXPONENTS: Final = 6
+"""If a scale is this many powers of two too large, the smaller of its FP8 numbers begin to lose bits."""
+
+
+class _Fp8:
+    packing = 1
+
+    def decoded_values(self, values: torch.Tensor, /) -> torch.Tensor:
+        """Return stored values in FP32."""
+        return values.float()
+
+    def decoded_scales(self, scales: torch.Tensor, /) -> torch.Tensor:
+        """Return stored scales in FP32."""
+        return (scales.view(torch.float8_e8m0fnu) if scales.dtype == torch.uint8 else scales).float()
 
 
 @dataclass(frozen=True)
-class BlockFp8:
-    """A `Format` whose factors are *gains*: the reciprocals of the scales."""
+class BlockFp8(_Fp8):
+    """A `Format` of square blocks with fresh scales. Its factors are *gains*: the reciprocals of the scales."""
 
     side: int
     power_of_two: bool = False
     scales_dtype: str = "F32"
     """Any other needs `power_of_two`, because it would round other scales."""
-    packing = 1
+    keeps_scales = False
 
     @property
     def block(self) -> tuple[int, int]:
@@ -43,7 +57,7 @@ class BlockFp8:
         """The safetensors dtypes of the values and of the scales."""
         return FP8, self.scales_dtype
 
-    def factors(self, peaks: torch.Tensor, _: float | None = None, /) -> torch.Tensor:
+    def factors(self, peaks: torch.Tensor, /, *_: object) -> torch.Tensor:
         """Return the gains that map these peaks into FP8. Raises OverflowError if a scale does not fit its dtype."""
         gain = _power_of_two_gain(peaks) if self.power_of_two else _LARGEST / peaks
         if self.scales_dtype == "F16" and self.scales(gain).isinf().any():
@@ -54,16 +68,74 @@ class BlockFp8:
         self, part: torch.Tensor, box: Box, dtype: torch.dtype, gain: torch.Tensor, _: float | None = None, /
     ) -> torch.Tensor:
         """Quantize a part of a matrix, given the gains of the blocks that it touches."""
-        (rows, columns), (above, left) = box.shape, (each % self.side for each in box.start)
-        values = part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
-        by_row = gain.repeat_interleave(self.side, 0)[above : above + rows, :, None]
-        for band, tiles in bands_of(part, box, self.block, dtype):
-            values[band] = tiles.mul_(by_row[band]).clamp_(-_LARGEST, _LARGEST).flatten(1)[:, left : left + columns]
-        return values
+        return _scaled(part, box, self.block, dtype, gain, torch.Tensor.mul_)
 
     def scales(self, gain: torch.Tensor, /) -> torch.Tensor:
         """Return the scales as the checkpoint stores them."""
-        return gain.reciprocal().to(torch_dtype(self.scales_dtype))
+        return _encoded(gain.reciprocal(), self.scales_dtype)
+
+
+@dataclass(frozen=True)
+class ServedFp8(_Fp8):
+    """A `Format` whose blocks keep their served scales while they fit. Its factors are the scales in FP32.
+
+    A scale that does not fit moves by a power of two, which leaves the block's other weights as they were.
+    """
+
+    block: tuple[int, int]
+    scales_dtype: str = "F32"
+    power_of_two: bool = False
+    """Whether to keep only the scales that are powers of two."""
+    keeps_scales = True
+
+    @property
+    def dtypes(self) -> tuple[str, str]:
+        """The safetensors dtypes of the values and of the scales."""
+        return FP8, self.scales_dtype
+
+    def factors(self, peaks: torch.Tensor, _: float | None, served: torch.Tensor, /) -> torch.Tensor:
+        """Return the scales of blocks with these peaks. Raises OverflowError if one does not fit its dtype."""
+        served = self.decoded_scales(served)
+        mantissa = served.frexp().mantissa
+        is_usable = mantissa == 0.5 if self.power_of_two else served.isfinite() & (served >= 0)
+        mantissa = mantissa.where(is_usable & (served > 0), 1.0)
+        moved = self.decoded_scales(self.scales(mantissa / _power_of_two_gain(peaks / mantissa)))
+        scales = served.where(is_usable & fits_fp8(peaks, served), moved)
+        if scales.isinf().any():
+            raise OverflowError(f"has a value that is too large for scales in {self.scales_dtype}")
+        return scales
+
+    def values(
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, scales: torch.Tensor, _: float | None, /
+    ) -> torch.Tensor:
+        """Quantize a part of a matrix, given the scales of the blocks that it touches."""
+        return _scaled(part, box, self.block, dtype, scales.where(scales != 0, 1.0), torch.Tensor.div_)
+
+    def scales(self, factors: torch.Tensor, /) -> torch.Tensor:
+        """Return the scales as the checkpoint stores them."""
+        return _encoded(factors, self.scales_dtype)
+
+
+@dataclass(frozen=True)
+class TensorFp8(ServedFp8):
+    """A `Format` that has only a global scale, and so no factors."""
+
+    block: tuple[int, int] = (1, 1)
+    keeps_scales = False
+
+    def values(
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, _: Any, global_gain: float | None, /
+    ) -> torch.Tensor:
+        """Quantize a part of a matrix."""
+        assert global_gain is not None
+        scale = part.new_full((1, 1), 1 / global_gain, dtype=torch.float32)
+        return _scaled(part, box, (box.stop[0], box.stop[1]), dtype, scale, torch.Tensor.div_)
+
+
+def fits_fp8(peaks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
+    """Return which scales neither clip their block's peak, nor are far too large for it."""
+    limits = scales * ROUNDS_TO_LARGEST
+    return (peaks <= limits) & ((peaks.clamp(_SMALLEST_PEAK) * 2**SPARE_EXPONENTS > limits) | (peaks == 0))
 
 
 def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
@@ -79,6 +151,29 @@ def dequantize(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int])
     return values.float() * scales[..., : values.shape[-2], : values.shape[-1]]
 
 
+def _encoded(scales: torch.Tensor, dtype: str) -> torch.Tensor:
+    """Cast scales to a safetensors dtype, in which U8 stands for the bytes of E8M0."""
+    return scales.to(torch_dtype("F8_E8M0" if dtype == "U8" else dtype)).view(torch_dtype(dtype))
+
+
+def _scaled(
+    part: torch.Tensor,
+    box: Box,
+    block: tuple[int, int],
+    dtype: torch.dtype,
+    factors: torch.Tensor,
+    apply: Callable[[torch.Tensor, torch.Tensor], torch.Tensor],
+) -> torch.Tensor:
+    """Apply each block's factor to a part of a matrix, and round the result to FP8."""
+    box, block = trimmed(box, block)
+    (rows, columns), above, left = box.shape, box.start[0] % block[0], box.start[1] % block[1]
+    values = part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
+    by_row = factors.repeat_interleave(block[0], 0)[above : above + rows, :, None]
+    for band, tiles in bands_of(part, box, block, dtype):
+        values[band] = apply(tiles, by_row[band]).clamp_(-_LARGEST, _LARGEST).flatten(1)[:, left : left + columns]
+    return values
+
+
 def _power_of_two_gain(peak: torch.Tensor) -> torch.Tensor:
     """Return the largest power of two under which each peak still rounds to an FP8 value.
 
@@ -88,4 +183,4 @@ def _power_of_two_gain(peak: torch.Tensor) -> torch.Tensor:
     peak = peak.clamp(_SMALLEST_PEAK)
     mantissa = peak.frexp().mantissa
     gain = mantissa / peak * 512  # exact, because they differ by a power of two
-    return gain.where(mantissa * 512 <= _ROUNDS_TO_LARGEST, gain / 2)
+    return gain.where(mantissa * 512 <= ROUNDS_TO_LARGEST, gain / 2)

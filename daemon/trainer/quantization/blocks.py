@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 import torch
@@ -31,8 +32,24 @@ def as_torch(tensor: Any) -> torch.Tensor:
     return flat.reshape(tensor.shape)
 
 
+def device_of(tensor: torch.Tensor) -> AbstractContextManager[object]:
+    """Make a tensor's device the current one of this thread. Triton launches there, wherever its arguments are."""
+    guard = getattr(getattr(torch, tensor.device.type, None), "device", nullcontext)
+    return guard(tensor.device)
+
+
+def trimmed(box: Box, block: tuple[int, int]) -> tuple[Box, tuple[int, int]]:
+    """Return an equivalent box and block that need no padding in a dimension where the box lies within one block."""
+    (row, rows), (column, columns) = (
+        (0, size) if count == 1 else (first, side)
+        for first, size, side, count in zip(box.start, box.shape, block, box.blocks(block).shape, strict=True)
+    )
+    return Box.at((row, column), box.shape), (rows, columns)
+
+
 def peaks_of(part: torch.Tensor, box: Box, block: tuple[int, int], dtype: torch.dtype) -> torch.Tensor:
     """Return the largest magnitude that a part of a matrix has in each block that it touches, once cast to `dtype`."""
+    box, block = trimmed(box, block)
     tiles = _in_blocks(part, box, block, 1)
     by_row = torch.maximum(tiles.amax(2).abs(), tiles.amin(2).abs())  # without a copy of the part
     return _in_blocks(by_row, box, block, 0).amax(1).to(dtype).float()  # rounding keeps the order of values

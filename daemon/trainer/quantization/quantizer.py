@@ -1,6 +1,6 @@
 """Turn an export into its quantized view, and quantize its weights whole or in parts.
 
-NVFP4's global scale keeps the value that it has in the served checkpoint while the weight fits it, because engines
+A global scale keeps the value that it has in the served checkpoint while the weight fits it, because engines
 fold it into other tensors. Otherwise it is multiplied by the least power of two that fits. It therefore depends only on
 that checkpoint and the weights, and a restarted trainer finds the same one.
 """
@@ -23,15 +23,19 @@ from ..errors import BadTensorError
 from ..tensors.arrays import Spec
 from ..tensors.boxes import Box
 from ..tensors.description import Export, Group, gathered
+from .block_fp8 import ROUNDS_TO_LARGEST, SPARE_EXPONENTS
 from .blocks import as_torch, peaks_of, torch_dtype
+from .row_groups import ServedGroups
+from .served import ServedScales
 from .weights import Weight
 
-_ROUNDS_TO_LARGEST: Final = 7 * 448
+_NVFP4_LIMIT: Final = 7 * 448
 """NVFP4's largest value is 6 * 448. Its values lie 2 * 448 apart there, so this one is no worse off than 5 * 448."""
-_SPARE_EXPONENTS: Final = 6
-"""A weight that is this many powers of two too small for its global scale would lose its smallest block scales."""
+_SMALLEST_FP8_SCALE: Final = 2.0**-14
+"""Engines pass per-tensor FP8 through FP16 when they load it, which changes the values under a smaller scale."""
 _UNKNOWN: Final = -(2**15)
 """The exponent of a family of which a rank holds nothing, or only zeros."""
+_DIVERGED: Final = "check whether the training has diverged"
 
 
 class Quantizer:
@@ -42,16 +46,23 @@ class Quantizer:
         weights: The whole model's quantized weights, including those of other ranks, by their names in `source`.
         required: The tensors that all ranks together must publish.
         reference: A hash of what `quantize_like` has read from its checkpoint. It is empty for `fp8_block`.
+        served: That checkpoint's scales.
     """
 
     def __init__(
-        self, source: Export, weights: Mapping[str, Weight], required: frozenset[str], reference: bytes = b""
+        self,
+        source: Export,
+        weights: Mapping[str, Weight],
+        required: frozenset[str],
+        reference: bytes = b"",
+        served: ServedScales | None = None,
     ) -> None:
         self.source = source
         self.weights = weights
         self.required = required
         self.reference = reference
         self.option = "quantize_like" if reference else "fp8_block"
+        self._served = served
         self._exponents: Mapping[int, int] | None = None
 
     def view(self) -> Export:
@@ -67,16 +78,39 @@ class Quantizer:
 
     # -- parts of a weight ------------------------------------------------------------------------------------
 
-    def peaks(self, name: str, part: Any, box: Box) -> torch.Tensor:
-        """Return the largest magnitudes that a part of a weight has in the blocks that it touches."""
-        return peaks_of(part, box, self.weights[name].format.block, self._dtype(name))
+    def served_scales(self, name: str, box: Box, device: torch.device | str = "cpu") -> Any:
+        """Return the served scales of the blocks that a box touches, or None if the format keeps none."""
+        if self._served is None or not self.weights[name].format.keeps_scales:
+            return None
+        return self._served.of(self.weights[name], self.source.specs[name].shape, box).to(device)
 
-    def factors(self, name: str, peaks: torch.Tensor) -> Any:
-        """Return the `Format.factors` of a weight's blocks. Raises BadTensorError for values that it cannot hold."""
+    def peaks_per_block(self, name: str) -> int:
+        """Return how many numbers `peaks` gives for each block."""
+        return 1 + isinstance(self.weights[name].format, ServedGroups)
+
+    def peaks(self, name: str, part: Any, box: Box) -> torch.Tensor | None:
+        """Return the largest magnitudes that a part of a weight has in the blocks that it touches, if it has blocks.
+
+        Those of a whole block are the maximum of those of its parts.
+        """
+        weight, dtype = self.weights[name], self._dtype(name)
+        if weight.scales is None:
+            return None
+        peaks = peaks_of(part, box, weight.format.block, dtype)
+        if not isinstance(weight.format, ServedGroups):
+            return peaks
+        served = self.served_scales(name, box, part.device)
+        return torch.stack([peaks, weight.format.errors(part, box, dtype, served, self._global_gain(name))], 2)
+
+    def factors(self, name: str, box: Box, peaks: torch.Tensor | None) -> Any:
+        """Return the `Format.factors` of a box's blocks. Raises BadTensorError for values that it cannot hold."""
+        if peaks is None:
+            return None
+        served = self.served_scales(name, box, peaks.device)
         try:
-            return self.weights[name].format.factors(peaks, self._global_gain(name))
+            return self.weights[name].format.factors(peaks, self._global_gain(name), served)
         except ArithmeticError as error:
-            raise BadTensorError(f"tensor {name!r} {error}", remedy="check whether the training has diverged") from None
+            raise BadTensorError(f"tensor {name!r} {error}", remedy=_DIVERGED) from None
 
     def values(self, name: str, part: Any, box: Box, factors: Any) -> Any:
         """Return the stored values of a part of a weight."""
@@ -87,8 +121,10 @@ class Quantizer:
         weight = self.weights[name]
         scale = weight.global_scale
         if (tensors := weight.memo.get("tensors")) is None:  # a large model has 100,000 of them
-            own = {scale.name: torch.full(scale.shape, scale.value, dtype=torch.float32, device="cpu")} if scale else {}
-            tensors = weight.memo["tensors"] = own | {key: as_torch(each) for key, each in weight.constants.items()}
+            tensors = weight.memo["tensors"] = {key: as_torch(each) for key, each in weight.constants.items()}
+            if scale:
+                own = torch.full(scale.shape, scale.value, dtype=torch_dtype(scale.dtype), device="cpu")
+                tensors = weight.memo["tensors"] = {scale.name: own} | tensors
         if is_fitted and scale and (exponent := self._exponent(scale.family)):
             return {**tensors, scale.name: tensors[scale.name] * 2.0 ** (-exponent if scale.divides else exponent)}
         return dict(tensors)
@@ -109,9 +145,12 @@ class Quantizer:
                 continue
             low, high = as_torch(part).aminmax()
             peak = float(torch.maximum(-low, high).to(self._dtype(name)))
-            if 0 < peak < math.inf:  # `factors` refuses what is not finite
-                scaled = peak * scale.value if scale.divides else peak / scale.value
-                exponent = math.ceil(math.log2(scaled / _ROUNDS_TO_LARGEST))
+            if not math.isfinite(peak):
+                raise BadTensorError(f"tensor {name!r} has NaN or infinite values", remedy=_DIVERGED)
+            if peak:
+                is_fp8 = self.weights[name].scales is None
+                needed = max(peak / ROUNDS_TO_LARGEST, _SMALLEST_FP8_SCALE) if is_fp8 else peak / _NVFP4_LIMIT
+                exponent = math.ceil(math.log2(needed * scale.value if scale.divides else needed / scale.value))
                 exponents[scale.family] = max(exponent, int(exponents[scale.family]))
         return exponents
 
@@ -123,7 +162,7 @@ class Quantizer:
     def changed_exponents(by_rank: Sequence[NDArray[np.int16]]) -> dict[int, int]:
         """Merge the results of `exponents_for`, and return only the families that need another global scale."""
         merged = reduce(np.maximum, by_rank)
-        changed = (merged > 0) | ((merged <= -_SPARE_EXPONENTS) & (merged != _UNKNOWN))
+        changed = (merged > 0) | ((merged <= -SPARE_EXPONENTS) & (merged != _UNKNOWN))
         return {int(family): int(merged[family]) for family in np.flatnonzero(changed)}
 
     def _exponent(self, family: int) -> int:
@@ -160,12 +199,13 @@ class Quantizer:
                 yield name, tensor
                 continue
             live, values, scales = as_torch(tensor), [], []
-            for matrix in (live.mT if weight.transposed else live) if weight.stacked else [live]:
-                box = Box.whole(matrix.shape)
-                factors = self.factors(name, self.peaks(name, matrix, box))
+            for expert, matrix in enumerate((live.mT if weight.transposed else live) if weight.stacked else [live]):
+                box = Box.at((expert * len(matrix), 0), matrix.shape)
+                factors = self.factors(name, box, self.peaks(name, matrix, box))
                 values.append(self.values(name, matrix, box, factors))
-                scales.append(weight.format.scales(factors))
+                scales += [weight.format.scales(factors)] if weight.scales else []
             specs = weight.specs(live.shape)
             for key, each in ((weight.values, values), (weight.scales, scales)):
-                yield key, torch.stack(each).view(specs[key].shape) if weight.stacked else each[0]
+                if key is not None:
+                    yield key, (torch.stack(each) if weight.stacked else each[0]).reshape(specs[key].shape)
             yield from self.small_tensors(name).items()

@@ -30,8 +30,12 @@ class Format(Protocol):
     def dtypes(self) -> tuple[str, str]:
         """The safetensors dtypes of the values and of the scales."""
 
-    def factors(self, peaks: Any, global_gain: float | None, /) -> Any:
-        """Return what `values` and `scales` need to know about the blocks that have these FP32 peaks."""
+    @property
+    def keeps_scales(self) -> bool:
+        """Whether `factors` needs the served checkpoint's scales."""
+
+    def factors(self, peaks: Any, global_gain: float | None, served: Any, /) -> Any:
+        """Return what `values` and `scales` need to know about blocks with these FP32 peaks and served scales."""
 
     def values(self, part: Any, box: Box, dtype: Any, factors: Any, global_gain: float | None, /) -> Any:
         """Quantize a part of a matrix after a cast to `dtype`. `factors` are those of the blocks that it touches."""
@@ -39,10 +43,16 @@ class Format(Protocol):
     def scales(self, factors: Any, /) -> Any:
         """Return the scales as the checkpoint stores them."""
 
+    def decoded_values(self, values: Any, /) -> Any:
+        """Return a matrix of stored values unpacked and in FP32."""
+
+    def decoded_scales(self, scales: Any, /) -> Any:
+        """Return stored scales in FP32."""
+
 
 @dataclass(frozen=True, slots=True)
 class GlobalScale:
-    """NVFP4's one FP32 scale for a whole weight, as the served checkpoint has it."""
+    """The one scale of a whole weight in NVFP4 or per-tensor FP8, as the served checkpoint has it."""
 
     name: str
     shape: tuple[int, ...]
@@ -51,6 +61,7 @@ class GlobalScale:
     """compressed-tensors divides by it, and ModelOpt multiplies."""
     family: int
     """The number of the weights that must keep equal global scales, because engines fuse them."""
+    dtype: str = field(default="F32", repr=False)  # ranks compare the repr, also with those of 0.4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +70,8 @@ class Weight:
 
     format: Format
     values: str
-    scales: str
+    scales: str | None
+    """None if the weight has only a global scale."""
     global_scale: GlobalScale | None = None
     constants: Mapping[str, Raw] = field(default_factory=dict)
     """Tensors that training does not change, such as the calibrated scale of the layer's input."""
@@ -67,6 +79,8 @@ class Weight:
     """Whether the weight is a stack of experts. No block spans two of them."""
     transposed: bool = False
     """Whether such experts are stored transposed, with a dimension for the blocks."""
+    scales_shape: tuple[int, ...] | None = None
+    """The stored shape of the scales, if it differs from their grid by dimensions of size 1."""
     memo: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
     """Results that every publish would compute again."""
 
@@ -74,6 +88,11 @@ class Weight:
     def stored_block(self) -> tuple[int, int]:
         """The rows and columns of the stored values that share a scale."""
         return self.format.block[0], self.format.block[1] // self.format.packing
+
+    def matrix(self, shape: tuple[int, ...]) -> Box:
+        """Return the box of a whole weight of this shape, with the rows of a stack's experts below each other."""
+        *rows, columns = (shape[0], shape[2], shape[1]) if self.transposed else shape
+        return Box.whole((prod(rows), columns))
 
     def unpacked(self, box: Box) -> Box:
         """Return the box of the weight's matrix that a box of the stored values holds."""
@@ -88,9 +107,11 @@ class Weight:
         *experts, rows, columns = (shape[0], shape[2], shape[1]) if self.transposed else shape
         grid = *experts, *Box.whole((rows, columns)).blocks(self.format.block).shape
         values = (*grid, self.stored_block[1]) if self.transposed else (*experts, rows, columns // self.format.packing)
-        specs = {self.values: _spec(self.format.dtypes[0], values), self.scales: _spec(self.format.dtypes[1], grid)}
+        specs = {self.values: _spec(self.format.dtypes[0], values)}
+        if self.scales is not None:
+            specs[self.scales] = _spec(self.format.dtypes[1], grid if self.scales_shape is None else self.scales_shape)
         if self.global_scale is not None:
-            specs[self.global_scale.name] = _spec("F32", self.global_scale.shape)
+            specs[self.global_scale.name] = _spec(self.global_scale.dtype, self.global_scale.shape)
         return specs | {name: _spec(each.dtype, each.shape) for name, each in self.constants.items()}
 
 

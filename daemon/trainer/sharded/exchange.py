@@ -275,12 +275,22 @@ class Exchange:
         def shared(cut: Cut, blocks: Box) -> Any:
             return peaks[cut][blocks.within(cut.box.blocks(self._weight(cut).stored_block))]
 
+        def factors_of(cut: Cut) -> Any:
+            return quantizer.factors(names[cut.name], self._weight(cut).unpacked(cut.box), peaks.pop(cut))
+
         with self._noting_failure():
+            for key, name in names.items():  # a later plan may read other cuts, when the served checkpoint is gone
+                for box in self._parts.boxes[key]:
+                    quantizer.served_scales(name, quantizer.weights[name].unpacked(box))
             for cut in (each for each in self._values if each.name in names):
                 peaks[cut] = quantizer.peaks(*self._unquantized(cut))
                 if cut not in on_border:  # the FP32 peaks of small groups would take an eighth of the weights' memory
-                    self._factors[cut] = quantizer.factors(names[cut.name], peaks.pop(cut))
-        sizes = {rank: [4 * box.elements for _, box in each] for rank, each in borders.items() if rank != own}
+                    self._factors[cut] = factors_of(cut)
+        sizes = {
+            rank: [4 * quantizer.peaks_per_block(names[cut.name]) * box.elements for cut, box in each]
+            for rank, each in borders.items()
+            if rank != own
+        }
         received = self._swap(sizes, sizes, (("", shared(*each), _PEAKS) for rank in sizes for each in borders[rank]))
         if self._failure is not None:
             return
@@ -294,10 +304,11 @@ class Exchange:
                         else _tensor(received[rank][number], _PEAKS, ours.shape)
                     )
                     ours.copy_(torch.maximum(ours, theirs.to(ours.device)))
-            self._factors |= {cut: quantizer.factors(names[cut.name], each) for cut, each in peaks.items()}
+            self._factors |= {cut: factors_of(cut) for cut in list(peaks)}
             scales: dict[str, dict[Box, Any]] = {}
             for cut, factors in self._factors.items():
-                weight = self._weight(cut)
+                if (weight := self._weight(cut)).scales is None:
+                    continue
                 corners, blocks = cut.box.corners(weight.stored_block), cut.box.blocks(weight.stored_block)
                 scales.setdefault(weight.scales, {})[corners] = weight.format.scales(factors[corners.within(blocks)])
             self._values |= {

@@ -33,6 +33,7 @@ from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishErro
 from ..layout_check import Known, known_of
 from ..outage import PAUSE_S, Outage, Patience
 from ..retry import COPY_S, Attempts
+from ..scale_rule import Rule
 from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
 from ..transport import messages
@@ -70,7 +71,8 @@ class Job:
     """Waits for the previous background publish, and raises its error."""
     latest: Callable[[], Known | None]
     """Fetches the latest version's tensors over HTTP, for a leader without a tensor socket."""
-    export: Callable[[Known | None], Export]
+    export: Callable[..., Export]
+    """Takes the latest version's tensors, and the leader's result of `scale_rule` if that is set."""
     check: Callable[[Export, Mapping[str, Spec], Known | None], list[str]]
     """Checks all ranks' tensors on the leader, and returns warnings."""
     publish_alone: Callable[[Export, Known | None, Iterable[tuple[str, Any]] | None], PublishResult]
@@ -82,6 +84,8 @@ class Job:
     last: PublishResult | None = None
     """The trainer's previous publish."""
     engine_settings: str | None = None
+    scale_rule: Callable[[], Rule | None] | None = None
+    """Finds the stream's rule, for `quantize_like`."""
 
 
 @dataclass(frozen=True)
@@ -359,11 +363,17 @@ class _Publish:
             publisher.latest = (head.layout if head and known and head.layout != _AWAY else b""), known
         return publisher.latest[1]
 
+    def _share_scale_rule(self) -> Rule | None:
+        if not self._group.waits_together:  # a rank of 0.4.0 has no other rule, and lacks this phase
+            return Rule.FRESH
+        find = self._job.scale_rule
+        return self._group.phase("choosing the scales", lambda: None, lambda _: find() if find else None)
+
     def _agree_on_plan(self) -> _Plan:
-        known = self._publisher.plan
+        known, rule = self._publisher.plan, self._share_scale_rule()
 
         def is_unchanged() -> bool:
-            self._export = self._job.export(self._latest)
+            self._export = self._job.export(self._latest, *[rule] if self._job.scale_rule else [])
             self._parts = Parts(self._export)
             return known is not None and known.inputs == self._inputs()
 

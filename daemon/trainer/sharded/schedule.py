@@ -176,13 +176,19 @@ class _Planner:
         self._conversions = {outputs[0]: (outputs, inputs, ranks) for (outputs, inputs), ranks in converters.items()}
         self._converted = {name for outputs, _ in converters for name in outputs}
         weights = quantization.weights.values() if quantization else ()
-        self.quantized = {
+        in_parts = {
             each.values: each for each in weights if each.values in specs and each.values not in self._converted
         }
-        """The weights that ranks quantize in parts, by the name of their values."""
-        for name in (key for each in self.quantized.values() if each.stacked for key in (each.values, each.scales)):
-            shape = specs[name].shape  # ranks treat a stack of experts as one matrix
-            self.specs[name] = replace(specs[name], shape=(prod(shape[:2]), prod(shape[2:])))
+        self.quantized = {name: each for name, each in in_parts.items() if each.scales}
+        """The weights with block scales that ranks quantize in parts, by the name of their values."""
+        for name, weight in in_parts.items():
+            shape = specs[name].shape
+            if weight.stacked:  # ranks treat a stack of experts as one matrix
+                shape = prod(shape[:2]), prod(shape[2:])
+                self.specs[name] = replace(specs[name], shape=shape)
+            grid = Box.whole(shape).blocks(weight.stored_block).shape
+            if weight.scales and grid != specs[weight.scales].shape:
+                self.specs[weight.scales] = replace(specs[weight.scales], shape=grid)
         even = sum(spec.size_bytes for spec in specs.values()) // (_SLABS_PER_RANK * len(nodes))
         self._slab_bytes = min(max(even, _SLAB_BYTES[0]), _SLAB_BYTES[1])
         self._reads: Counter[int] = Counter()
@@ -219,6 +225,7 @@ class _Planner:
         """Assign each block's scale to the rank that quantizes the block's first element."""
         for name, own in cuts.items():
             weight = self.quantized[name]
+            assert weight.scales is not None
             corners = ((cut.box.corners(weight.stored_block), rank) for rank, cut in own)
             self._holders[weight.scales] = {box: [rank] for box, rank in corners if box.elements}
 

@@ -90,6 +90,8 @@ class Described(Message, frozen=True):
     """The dtype and shape of each tensor, if they are known."""
 
     tensors: dict[str, tuple[str, tuple[int, ...]]] | None
+    scale_rule: int | None = None
+    """A `scale_rule.Rule`. Daemons up to 0.4.0 send none."""
 
 
 class Await(Message, frozen=True):

@@ -118,6 +118,7 @@ class Options:
     reference: Reference | None = None
     """The quantized checkpoint whose format each version gets."""
     engine_settings: Declarable | None = None
+    fp8_power_of_two: bool = False
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -480,7 +481,8 @@ class Watcher:
             ) as path:
                 yield Prepared(path)
         else:
-            saved = replace(self._saved(folder).with_dtype(options.dtype, options.keep), reference=options.reference)
+            saved = self._saved(folder).with_dtype(options.dtype, options.keep)
+            saved = saved.quantized_like(options.reference, power_of_two=options.fp8_power_of_two)
             with saved.prepared(copy=copy) as prepared:
                 yield prepared
 
