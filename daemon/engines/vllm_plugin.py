@@ -51,8 +51,8 @@ def _extend_workers() -> None:
     if not hasattr(WorkerWrapperBase, METHOD):
         for name in () if _too_old() else (*_WRITING, "sleep", "discard", "wake_up"):
             setattr(WorkerWrapperBase, name, _watched(name, getattr(WorkerWrapperBase, name, None)))
-        if not _too_old():
-            WorkerWrapperBase.load_model = _choosing(getattr(WorkerWrapperBase, "load_model", None))
+        for name in () if _too_old() else ("load_model",):
+            setattr(WorkerWrapperBase, name, _choosing(getattr(WorkerWrapperBase, name, None)))
         setattr(WorkerWrapperBase, METHOD, _handle)
 
 

@@ -18,7 +18,7 @@ _ROUNDING_MODELS: Final = ("bailingmoev2_5", "dots3", "deepseekv4", "ernie5")
 
 
 def is_updatable() -> bool:
-    """Return whether this engine may get updates. On several nodes, only the first needs the key, and all must agree."""
+    """Return whether this engine may get updates. On several nodes, only the first can tell, and all must agree."""
     from sglang.srt.runtime_context import get_parallel, get_serving
 
     return bool(get_serving().admin_api_key or get_parallel().nnodes > 1)

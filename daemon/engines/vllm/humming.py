@@ -7,6 +7,7 @@ picks a variant of its kernel by the weights' values, while CUDA graphs keep the
 from __future__ import annotations
 
 import contextlib
+import importlib
 from typing import Any, Final
 
 UNSUITED: Final = (
@@ -20,9 +21,8 @@ _VARIANT: Final = ("b_dtype", "bs_dtype", "weight_scale_type", "weight_scale_2_t
 def keep_integers() -> None:
     """Stop Humming from recoding a matrix of integers that lacks the lowest one. The next version may have it."""
     with contextlib.suppress(ImportError, OSError):
-        from vllm.utils.humming import HummingWeightSchema
-
-        HummingWeightSchema.convert_symmetric_integer_weight = lambda schema, tensors, **_: (schema, tensors)
+        kind = importlib.import_module("humming.schema").HummingWeightSchema
+        kind.convert_symmetric_integer_weight = lambda schema, tensors, **_: (schema, tensors)
 
 
 def variants(model: Any) -> dict[str, list[str]]:

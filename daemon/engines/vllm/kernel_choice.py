@@ -103,8 +103,9 @@ def _prefer_marlin(config: Any) -> Iterator[Choice]:
         is_native = config.model_config.quantization in _NATIVE_FP8
     if is_native:  # other kernels come before both
         return
-    humming.keep_integers()
     linear, experts = (any("humming" in each for each in own) for own in (_own_linear(config), _own_experts(config)))
+    if linear or experts or _own_humming() or any(each["weights"].get("num_bits") not in {4, 8} for each in groups):
+        humming.keep_integers()  # only where it may run, because its import has side effects
     if _own_humming() or (linear and experts) or not (is_weight_only or priority.prefers_humming()):
         return
     priority._HUMMING_PREFERRED_CAPABILITIES = frozenset()  # noqa: SLF001

@@ -23,7 +23,7 @@ def install(folder, capability):
         DeviceInfo=lambda *_: gpu, current_device=gpu, get_device_index=lambda *_: 0
     )
     try:
-        from humming import ops, transform, tune  # noqa: F401 -- they need the stand-ins to import
+        from humming import ops, tune
         from humming.config import config
         from humming.jit.runtime import KernelRuntime
         from humming.schema import base
@@ -32,6 +32,7 @@ def install(folder, capability):
             del sys.modules[name]
     KernelRuntime._get_compiler, config._cuda_compiler_version = lambda: None, lambda _: (13, 0)
     base.torch = SimpleNamespace(**vars(torch) | {"cuda": SimpleNamespace(device=contextlib.nullcontext)})
+    tune.get_heuristics_config = lambda *_, **__: []  # tile sizes for a forward pass
     ops.repack_weight, ops.convert_weight = _repack, _convert
 
 
