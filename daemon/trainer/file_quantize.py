@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from ...protocol.dtypes import FLOAT_BYTES
 from ...storage.checkpoint.file_kinds import is_weights
@@ -18,8 +21,9 @@ from .export.reference import Reference, ties_head
 from .export.side_files import CONFIG
 from .file_cast import cast_spec
 from .file_filter import side_files_in
+from .quantization.basis import ROWS
 from .quantization.blocks import as_torch
-from .tensors.arrays import Reader
+from .tensors.arrays import Raw, Reader
 from .tensors.description import METADATA, Export, Group
 from .tensors.shard_writer import SHARD_BYTES, Writer
 from .tensors.stored import Stored, read, stored_in
@@ -57,13 +61,16 @@ def write_quantized(
             f"{directory} lacks {counted(absent)} of {reference.directory}",
             remedy="name a quantized checkpoint of this model, and check that no file is missing or excluded",
         )
+    if (doubts := reference.basis.warnings) is None:
+        starts = [Group({}, [name], partial(_read_start, name, each)) for name, each in stored.items()]
+        doubts = reference.basis.check_whole(reference.applied_to(replace(plain, groups=starts)).quantization.source)
     writer = Writer(files, ".part", shard_bytes=SHARD_BYTES, reader=Reader(), cast=export.cast)
     ranks.assemble(writer.write_planned(export.specs, export.tensors(), export.metadata), files)
     for path, data in export.side_files.items():
         (files / path).parent.mkdir(parents=True, exist_ok=True)
         (files / path).write_bytes(data)
     replaced = {*shards, *own, *export.side_files, ranks.INDEX_NAME}
-    return [path for path in paths if path not in replaced], [*export.warnings, *export.departures()]
+    return [path for path in paths if path not in replaced], [*export.warnings, *doubts, *export.departures()]
 
 
 def _side_files(directory: Path | None) -> dict[str, bytes]:
@@ -78,6 +85,16 @@ def _config(data: bytes, directory: Path) -> dict[str, Any]:
         return dict(json.loads(data))
     except (ValueError, TypeError) as error:
         raise BadInputError(f"{directory / CONFIG} is not a JSON object: {error}", remedy="correct the file") from None
+
+
+def _read_start(name: str, stored: Stored, _inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Read only the rows or the expert that `BasisCheck` samples. The rest is zeros, which take no memory."""
+    spec = stored.spec
+    rows = {2: ROWS, 3: 1}.get(len(spec.shape), spec.shape[0])
+    start = memoryview(read({name: stored}, spec.size_bytes // spec.shape[0] * rows)[name].data)
+    data = np.zeros(spec.size_bytes, np.uint8).data
+    data[: len(start)] = start
+    yield name, as_torch(Raw(spec.dtype, spec.shape, data))
 
 
 def _read(name: str, stored: Stored, _inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

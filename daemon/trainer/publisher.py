@@ -511,6 +511,7 @@ class Publisher:
     def _publish_export(self, export: Export, request: _Request) -> PublishResult:
         """Publish through shared memory, or through staged files if the daemon offers none."""
         self._check(export.specs, request, export)
+        export = _with_checked_basis(export)
         warnings = self._warnings(export.specs, request, export)
 
         def publish(version: int | None) -> PublishResult:
@@ -721,6 +722,7 @@ class Publisher:
         export = source if isinstance(source, Export) else None
         if export is not None:
             self._check(export.specs, request, export)
+            export = _with_checked_basis(export) if gathers is None else export
         with staging.own_folder(self._staging(), self.stream) as folder:
             written = self._write(source, folder, gathers)
             if export is None:
@@ -816,6 +818,13 @@ class Publisher:
             names = [name for name in other_halves(specs, self._served(request)) if latest.get(name, "?")[0] in HALVES]
             latest = {**latest, **{name: (specs[name].dtype, latest[name][1]) for name in names}}
         check_layout(self.stream, latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
+
+
+def _with_checked_basis(export: Export) -> Export:
+    """Compare a whole model with the checkpoint of `quantize_like`, and add the warnings. Raises BadTensorError."""
+    if not (quantizer := export.quantization) or not quantizer.basis:
+        return export
+    return replace(export, warnings=[*export.warnings, *quantizer.basis.check_whole(quantizer.source)])
 
 
 def patience_of(publisher: Publisher) -> Patience:

@@ -21,6 +21,7 @@ from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
+from ..quantization.basis import BasisCheck
 from ..quantization.quantizer import Quantizer
 from ..quantization.rearrangement import ServedNames, rearranged, unsplit
 from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
@@ -96,6 +97,7 @@ class Reference:
         self._cast = replace(choose_cast("auto", (), self.served), dtype=None, is_exact=True)
         self._heads = frozenset(filter(_HEAD.fullmatch, plain if ties_head(self._config) else ()))
         self._optional = [name for name in self.served if self._is_optional(name)]
+        self.basis = BasisCheck(self.directory, self._stored, self._weights, self.served, self._optional)
         absent = {*self._optional, *self._heads}
         self._required = frozenset(self._storing.get(name, [name])[0] for name in self.served if name not in absent)
         copied = {key: self._stored[key] for name in self._optional for key in self._storing.get(name, [name])}
@@ -164,7 +166,7 @@ class Reference:
         unknown = [name for name in dropped if name not in heads and not self._is_optional(name)]
         self._check({**export.specs, **source.specs}, unknown)
         view = Quantizer(
-            source, scaling.weights, self._required, self._identity + scaling.identity, scaling.served
+            source, scaling.weights, self._required, self._identity + scaling.identity, scaling.served, self.basis
         ).view()
         lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]

@@ -23,6 +23,7 @@ from ..errors import BadTensorError
 from ..tensors.arrays import Spec
 from ..tensors.boxes import Box
 from ..tensors.description import Export, Group, gathered
+from .basis import BasisCheck
 from .block_fp8 import ROUNDS_TO_LARGEST, SPARE_EXPONENTS
 from .blocks import as_torch, peaks_of, torch_dtype
 from .row_groups import ServedGroups
@@ -47,6 +48,7 @@ class Quantizer:
         required: The tensors that all ranks together must publish.
         reference: A hash of what `quantize_like` has read from its checkpoint. It is empty for `fp8_block`.
         served: That checkpoint's scales.
+        basis: The comparison with that checkpoint's values, which must pass before anything is published.
     """
 
     def __init__(
@@ -56,12 +58,14 @@ class Quantizer:
         required: frozenset[str],
         reference: bytes = b"",
         served: ServedScales | None = None,
+        basis: BasisCheck | None = None,
     ) -> None:
         self.source = source
         self.weights = weights
         self.required = required
         self.reference = reference
         self.option = "quantize_like" if reference else "fp8_block"
+        self.basis = basis
         self._served = served
         self._exponents: Mapping[int, int] | None = None
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from math import prod
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,8 +29,10 @@ from .parts import INPUT, Parts, cut_from
 from .schedule import Cut, RankInventory, Schedule, Task
 
 if TYPE_CHECKING:
+    from ..quantization.basis import Sample
     from ..quantization.quantizer import Quantizer
 
+T = TypeVar("T")
 _Bytes = NDArray[np.uint8]
 
 _SAMPLE_ELEMENTS: Final = 16
@@ -108,22 +111,34 @@ class Exchange:
     def global_exponents(self) -> NDArray[np.int16]:
         """Return `Quantizer.exponents_for` this rank's cuts, and for the outputs of the conversions that it makes."""
         assert self._quantization is not None
+        exponents_for = self._quantization.exponents_for
+        return self._inspect(lambda parts: exponents_for((name, value) for name, value, _ in parts))
+
+    def basis_sample(self) -> Sample:
+        """Return the `BasisCheck.sample` of the same tensors."""
+        assert self._quantization is not None
+        assert self._quantization.basis is not None
+        return self._inspect(partial(self._quantization.basis.sample, self._quantization.source))
+
+    def _inspect(self, look: Callable[[Iterator[tuple[str, Any, Box | None]]], T]) -> T:
+        """Show `look` the unquantized cuts with their boxes, and the whole outputs of conversions."""
         names, rounds = self._parts.weights, self._swap_rounds(only_conversions=True)
 
-        def parts() -> Iterator[tuple[str, Any]]:
-            yield from ((names[cut.name], value) for cut, value in self._values.items() if cut.name in names)
+        def parts() -> Iterator[tuple[str, Any, Box | None]]:
+            for cut, value in self._values.items():
+                yield self._unquantized(cut) if cut.name in names else (cut.name, value, cut.box)
             for tasks, received in rounds:
                 self._raise_failure()
                 for task in (each for each in tasks if each.converts and each.needs):
-                    yield from self._parts.sources[task.pieces[0].name].convert(self._inputs(task, received))
+                    outputs = self._parts.sources[task.pieces[0].name].convert(self._inputs(task, received))
+                    yield from ((name, value, None) for name, value in outputs)
 
-        exponents = np.empty(0, np.int16)
         with self._noting_failure():
-            exponents = self._quantization.exponents_for(parts())
+            result = look(parts())
         for _ in rounds:
             pass
         self._raise_failure()
-        return exponents
+        return result
 
     def fit(self, exponents: Mapping[int, int]) -> None:
         """Quantize with the global scales on which all ranks have agreed."""

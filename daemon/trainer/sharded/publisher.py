@@ -245,6 +245,7 @@ class _Publish:
             self._plan = plan = self._agree_on_plan()
             if plan.schedule is not None:
                 self._exchange = exchange = self._new_exchange(plan.schedule)
+                self._check_basis()
                 if (quantizer := self._export.quantization) and quantizer.has_global_scales:
                     merge = quantizer.changed_exponents
                     exchange.fit(self._group.phase("fitting the global scales", exchange.global_exponents, merge))
@@ -390,6 +391,17 @@ class _Publish:
     def _check(self, specs: Mapping[str, Spec], layout: bytes, departures: Mapping[str, Sequence[str]]) -> None:
         warnings = self._job.check(_departing(self._export, departures), specs, self._latest)
         self._warnings = warnings if layout else []  # an ordinary publish makes its own
+
+    def _check_basis(self) -> None:
+        """Compare all ranks' weights with the checkpoint of `quantize_like`, unless each rank has seen that pass."""
+        group, basis = self._group, self._export.quantization and self._export.quantization.basis
+        if not basis or not group.waits_together:  # a rank of 0.4.0 lacks these phases
+            return
+        doing = "comparing the weights with the served ones"
+        if group.phase(doing, lambda: basis.warnings is None, any):
+            basis.warnings = group.phase(doing, self._exchange.basis_sample, basis.judge)
+        self._warnings += basis.warnings
+        self._export = replace(self._export, warnings=[*self._export.warnings, *basis.warnings])  # for a gathered model
 
     def _inputs(self) -> object:
         export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}

@@ -1,0 +1,207 @@
+"""Check that what a version copies from the served checkpoint fits the trainer's weights.
+
+Smoothing and rotation keep a model's function, but change the basis of its activations. The trainer's weights undo that
+change, so calibrated scales, draft layers and encoders that were made for the other basis would be wrong.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+
+from ....protocol.dtypes import FLOAT_BYTES
+from ....storage.checkpoint.lost_tensors import counted
+from ..errors import BadTensorError
+from ..layout_check import Known
+from ..tensors.boxes import Box
+from ..tensors.description import Export, gathered
+from ..tensors.stored import Stored, read
+from .blocks import as_torch
+from .recognition import CALIBRATED, INPUT_SCALE
+from .served import dequantized
+from .transforms import FEWEST, Floats, Pair, Relation, log_factors, relation
+from .weights import Weight
+
+ROWS: Final = 64
+"""A sample comes from this many first rows of a matrix, or of the first expert of a stack."""
+_COLUMNS: Final = 512
+"""Enough for a rotation within heads. One of the hidden states needs whole rows, but shows in every layer."""
+_MOST_ELEMENTS: Final = 1 << 26
+
+_NUMBER: Final = re.compile(r"\.[0-9]+\.")
+_LATER_EXPERT: Final = re.compile(r"experts\.[1-9]")
+_VOCABULARY: Final = re.compile(r"embed|wte|head\.weight")
+_NORM: Final = re.compile(r"(norm|ln_)\w*\.weight$")
+_READS_HIDDEN: Final = re.compile(r"\.((q|k|v|qkv|q_a|kv_a|gate|up|gate_up|in)_proj\w*|w[13qkv]|wq_a|wkv)(\.weight)?$")
+_READS_CACHE: Final = re.compile(r"\.((o|out|kv_b)_proj|wo|dense)\.weight$")
+
+
+class Sample(NamedTuple):
+    """A rank's parts of the sampled boxes, and the tensors that it has and which therefore are not copied."""
+
+    parts: list[tuple[str, Box, Floats]]
+    supplied: frozenset[str]
+
+
+class BasisCheck:
+    """Compares a sample of the trainer's weights with the served checkpoint's, until that has passed once.
+
+    Args:
+        directory: The served checkpoint.
+        stored: Its tensors.
+        weights: Its quantized weights.
+        served: Its tensors before quantization.
+        optional: Those that are copied if no rank has them.
+
+    Attributes:
+        warnings: The result, or None while the comparison is due.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        stored: Mapping[str, Stored],
+        weights: Mapping[str, Weight],
+        served: Known,
+        optional: Collection[str],
+    ) -> None:
+        self._directory, self._stored, self._weights, self._served = directory, stored, weights, served
+        self._optional = frozenset(name for name in optional if not name.endswith("inv_freq"))
+        self._scales = [name for name in stored if CALIBRATED.search(name)]
+        self.warnings: list[str] | None = None if self._optional or self._scales else []
+
+    def check_whole(self, source: Export) -> list[str]:
+        """Judge an unquantized model that this process has whole, if that is due. Return the warnings."""
+        if self.warnings is None:
+            groups = (each for each in source.groups if any(name in self._boxes for name in each.outputs))
+            outputs = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
+            parts = ((name, tensor, None) for each in outputs for name, tensor in each)
+            self.warnings = self.judge([self.sample(source, parts)])
+        return self.warnings
+
+    def sample(self, source: Export, parts: Iterable[tuple[str, Any, Box | None]]) -> Sample:
+        """Copy what `judge` needs from a rank's tensors. A part has its box, in which a stack counts as one matrix."""
+        found = []
+        for name, part, box in parts:
+            if name not in self._boxes:
+                continue
+            values = as_torch(part)
+            if values.ndim == 3:
+                values = values[0].mT if self._weights[name].transposed else values[0]
+            held = box or Box.whole(values.shape)
+            if common := held.overlap(self._boxes[name]):
+                found.append((name, common, values[common.within(held)].float().cpu().numpy().copy()))
+        return Sample(found, self._optional.intersection(source.specs))
+
+    def judge(self, samples: Sequence[Sample]) -> list[str]:
+        """Return warnings about all ranks' samples. Raises BadTensorError if copied tensors are for another basis."""
+        supplied = {name for each in samples for name in each.supplied}
+        scales: defaultdict[str, list[str]] = defaultdict(list)
+        for name in self._scales:
+            if name not in supplied:
+                scales[_layer(name)].append(name)
+        copied = sorted(name for name in self._optional - supplied if not CALIBRATED.search(name))
+        with np.errstate(all="ignore"):
+            found = dict(each for pairs in self._layers(samples) for each in _relations(pairs))
+        rotated = {name for name, kind in found.items() if kind == "rotated" and _READS_HIDDEN.search(name)}
+        rotated -= self._optional
+        doubtful = []
+        for name, kind in found.items():
+            stale = _scales_for(name, scales[_layer(name)]) or (copied if name in rotated else [])
+            if stale and kind in ("smoothed", "rotated"):
+                raise self._refusal(name, kind, stale)
+            doubtful += [name] if stale else []
+        for name in sorted(each.replace(".k_proj.", ".v_proj.") for each in rotated):
+            # Values that lose their angles where the keys keep them are rotated on both sides.
+            if found.get(name) == "unrelated" and (stale := _cache_scales(scales[_layer(name)])):
+                raise self._refusal(name, "rotated", stale)
+        warning = (
+            f"the trainer's values in {counted(doubtful)} are unrelated to those in {self._directory}, or scaled by "
+            "channel, so its calibrated scales may not fit: name a checkpoint that was quantized from this model"
+        )
+        return [warning] if doubtful else []
+
+    def _refusal(self, name: str, kind: Relation, stale: list[str]) -> BadTensorError:
+        tools = "SmoothQuant or AWQ" if kind == "smoothed" else "SpinQuant or QuaRot"
+        return BadTensorError(
+            f"{self._directory} was {kind} relative to the trainer's weights, as by {tools}: the values of "
+            f"{name!r} show it, so the version cannot copy {counted(stale)} from there",
+            remedy="name a checkpoint that was quantized from the trainer's weights without smoothing or rotation, "
+            "or start the training from this one's dequantized weights",
+        )
+
+    @cached_property
+    def _boxes(self) -> dict[str, Box]:
+        """The sample: each layer's norms, and a corner of its matrices. The first of each kind has whole rows."""
+        boxes, kinds, left = {}, set(), _MOST_ELEMENTS
+        names = (name for name in self._served if not _LATER_EXPERT.search(name))
+        for name in sorted(names, key=lambda each: (each in self._optional, each)):
+            (dtype, shape), weight = self._served[name], self._weights.get(name)
+            if weight and weight.stacked:
+                shape = shape[:0:-1] if weight.transposed else shape[1:]
+            if dtype not in FLOAT_BYTES or min(shape, default=0) < FEWEST:
+                continue
+            if len(shape) == 2 and (weight or not _VOCABULARY.search(name)):
+                kind = _NUMBER.sub(".", name), weight is None
+                shape = min(shape[0], ROWS), min(shape[1], _COLUMNS) if kind in kinds else shape[1]
+                kinds.add(kind)
+            elif len(shape) != 1 or not _NORM.search(name):
+                continue
+            if (left := left - Box.whole(shape).elements) >= 0:
+                boxes[name] = Box.whole(shape)
+        return boxes
+
+    def _layers(self, samples: Sequence[Sample]) -> Iterator[dict[str, Pair]]:
+        """Yield both sides' samples of one layer at a time."""
+        layers: defaultdict[str, list[tuple[str, Box, Floats]]] = defaultdict(list)
+        for part in sorted((part for each in samples for part in each.parts), key=lambda each: each[:2]):
+            layers[_layer(part[0])].append(part)
+        for parts in layers.values():
+            pairs: dict[str, Pair] = {}
+            for name, box, values in parts:
+                if name not in pairs:
+                    pairs[name] = Pair(np.zeros(self._boxes[name].shape, np.float32), self._read(name).numpy())
+                pairs[name].trained[box.within(self._boxes[name])] = values
+            yield pairs
+
+    def _read(self, name: str) -> torch.Tensor:
+        box, shape = self._boxes[name], self._served[name][1]
+        if name in self._weights:
+            return dequantized(self._weights[name], self._stored, shape, box)
+        stored = self._stored[name]
+        rows = as_torch(read({name: stored}, stored.spec.size_bytes // shape[0] * box.shape[0])[name])
+        return rows.reshape(-1, *shape[1:])[box.within(box)].float()
+
+
+def _relations(pairs: Mapping[str, Pair]) -> Iterator[tuple[str, Relation]]:
+    """Yield the matrices of one layer whose difference training does not explain."""
+    matrices = {name: each for name, each in pairs.items() if each.trained.ndim == 2}
+    norms = [each for each in pairs.values() if each.trained.ndim == 1]
+    norms += [Pair(1 + each.trained, 1 + each.served) for each in norms]  # as Gemma and Qwen3.5 apply them
+    outputs = {name: log_factors(each.transposed()) for name, each in matrices.items()}
+    producers = [*map(log_factors, norms), *outputs.values()]
+    for name, pair in matrices.items():
+        if kind := relation(pair, norms, producers):
+            yield name, kind
+
+
+def _layer(name: str) -> str:
+    return name[: number.end()] if (number := _NUMBER.search(name)) else ""
+
+
+def _scales_for(name: str, scales: Sequence[str]) -> list[str]:
+    """Return those of a layer's calibrated scales that depend on the basis of a matrix's inputs."""
+    module = name.removesuffix(".weight")
+    own = [each for each in scales if each.startswith((f"{module}.", f"{module}_")) and INPUT_SCALE.search(each)]
+    return own + (_cache_scales(scales) if _READS_CACHE.search(name) else [])
+
+
+def _cache_scales(scales: Sequence[str]) -> list[str]:
+    return [each for each in scales if each.endswith((".k_scale", ".v_scale", ".kv_scale", "v_proj.output_scale"))]

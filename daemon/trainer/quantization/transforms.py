@@ -1,0 +1,110 @@
+"""Tell from the values whether a served matrix is a trainer's matrix with its inputs smoothed or rotated.
+
+Distance proves nothing, because training may move a weight arbitrarily far. Each test therefore looks for a structure
+that the transform has and training lacks. Zeros and values that are not finite give NaN, which passes no test.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.floating[Any]]
+Relation = Literal["smoothed", "rotated", "rescaled", "unrelated"]
+"""Only the first two are proof. A *rescaled* matrix has factors that nothing undoes, as after training with IA3."""
+
+FEWEST: Final = 16
+"""Fewer rows or channels than this could agree by chance."""
+_PARALLEL: Final = 0.7
+"""The cosine from which one channel counts as a multiple of another."""
+_UNRELATED: Final = 0.25
+"""The mean cosine of the channels below which two matrices have nothing in common."""
+_LEAST_SPREAD: Final = 0.1
+_LEAST_MEAN: Final = math.log(2)
+"""Factors whose logarithms have a smaller standard deviation and mean disturb a scale no more than training does."""
+_REMAINDER: Final = 0.5
+"""The share of the logarithms that may remain where factors cancel."""
+_SAME_ANGLES: Final = 0.55
+_RIDGE: Final = 0.3
+
+
+class Pair(NamedTuple):
+    """The same part of a norm's weight, or of a matrix whose columns are its inputs, on both sides."""
+
+    trained: Floats
+    served: Floats
+
+    def transposed(self) -> Pair:
+        """Return the pair whose channels are the outputs."""
+        return Pair(self.trained.T, self.served.T)
+
+
+def log_factors(pair: Pair) -> Floats:
+    """Return the logarithm of the factor from each trained channel to the served one, or NaN where there is none."""
+    if pair.trained.ndim == 1:
+        return np.asarray(np.log(pair.served / pair.trained))
+    cosines, factors = _fit(pair)
+    return np.where(cosines > _PARALLEL, np.log(factors), np.nan)
+
+
+def _is_cancelled(factors: Floats, producer: Floats) -> bool:
+    """Return whether `log_factors` are far from zero, and those of the tensor before them are their opposites."""
+    ours, theirs = _known(factors, producer)
+    left, mean = ours + theirs, abs(ours.mean())
+    by_channel = ours.std() > _LEAST_SPREAD and left.std() < _REMAINDER * ours.std()
+    return bool(by_channel or (mean > _LEAST_MEAN and np.sqrt(np.mean(left**2)) < _REMAINDER**2 * mean))
+
+
+def relation(pair: Pair, norms: Sequence[Pair], producers: Sequence[Floats]) -> Relation | None:
+    """Return how a served matrix differs from the trained one, or None if training explains it.
+
+    `norms` are those that may have been folded into it. `producers` are the `log_factors` of the outputs of all tensors
+    that may come before it.
+    """
+    cosines = _known(_fit(pair)[0])[0]
+    if abs(cosines.mean()) < _UNRELATED:
+        fitting = (each for each in norms if len(each.trained) == pair.trained.shape[1])
+        folded = (Pair(pair.trained * each.trained, pair.served * each.served) for each in fitting)
+        return "rotated" if any(_keeps_angles(each) for each in (pair, *folded)) else "unrelated"
+    factors = log_factors(pair)
+    noise = np.sqrt(abs(1 - np.median(cosines) ** 2))
+    is_rescaled = _known(factors).std() > 2 * max(_LEAST_SPREAD, noise)
+    # Where heads share their values, only the first head's channels line up with those of the producer.
+    parts = (factors, factors[:FEWEST], factors[: 2 * FEWEST]) if is_rescaled else (factors,)
+    if any(_is_cancelled(part, each) for part in parts for each in producers):
+        return "smoothed"
+    return "rescaled" if is_rescaled else None
+
+
+def _keeps_angles(pair: Pair) -> bool:
+    return bool(np.corrcoef(_angles(pair.trained), _angles(pair.served))[0, 1] > _SAME_ANGLES)
+
+
+def _fit(pair: Pair) -> tuple[Floats, Floats]:
+    """Return each column's cosine and factor. All rows count alike, and noise in the trainer does not bias a factor."""
+    sizes = np.sqrt(np.abs(pair.trained).mean(1, keepdims=True) * np.abs(pair.served).mean(1, keepdims=True))
+    trained, served = (each / np.where(sizes > 0, sizes, np.inf) for each in pair)
+    product, square = (trained * served).sum(0), (served**2).sum(0)
+    return product / np.sqrt(square * (trained**2).sum(0)), square / product
+
+
+def _known(*vectors: Floats) -> Floats:
+    """Return the channels that are finite in all vectors, or one NaN for each vector if those are few."""
+    length = min(map(len, vectors))
+    stacked = np.stack([each[:length] for each in vectors])
+    known: Floats = stacked[:, np.isfinite(stacked).all(0)]
+    return known if known.shape[1] >= max(FEWEST, length / 4) else np.full((len(vectors), 1), np.nan)
+
+
+def _angles(matrix: Floats) -> Floats:
+    """Return on which side of the median each partial correlation of two rows lies.
+
+    Plain cosines would be dominated by a few strong directions or similar rows, which can outlast any training.
+    """
+    rows = np.nan_to_num(matrix / np.linalg.norm(matrix, axis=1, keepdims=True), posinf=0, neginf=0)
+    partial = np.linalg.inv(rows @ rows.T + _RIDGE * np.eye(len(rows)))[np.triu_indices(len(rows), 1)]
+    return np.where(partial == 0, 0.0, np.sign(partial - np.median(partial)))
