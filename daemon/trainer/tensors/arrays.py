@@ -54,7 +54,12 @@ class Raw:
     """The dtype's safetensors name."""
     shape: tuple[int, ...]
     data: Any
-    """bytes, memoryview or numpy array of any dtype."""
+    """bytes, bytearray, memoryview or numpy array of any dtype."""
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the data, under the name that torch and numpy give it."""
+        return memoryview(self.data).nbytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +109,7 @@ class Cast:
 def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
     """Return a tensor's header entry after `cast`. Raises BadTensorError."""
     if isinstance(tensor, Raw):
-        size = memoryview(tensor.data).nbytes
-        return Spec(tensor.dtype, tuple(tensor.shape), size, _width(prod(tensor.shape), size))
+        return Spec(tensor.dtype, tuple(tensor.shape), tensor.nbytes, _width(prod(tensor.shape), tensor.nbytes))
     if (problem := problem_of(tensor)) is not None:
         raise BadTensorError(f"tensor {name!r} {problem}")
     return planned_spec(name, tensor, cast)
@@ -194,7 +198,7 @@ class Reader:
     def pieces(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
         """Yield a tensor's bytes in row-major order. Each piece is valid until the next one is requested."""
         if isinstance(tensor, Raw):
-            yield memoryview(tensor.data).cast("B") if memoryview(tensor.data).nbytes else memoryview(b"")
+            yield memoryview(tensor.data).cast("B") if tensor.nbytes else memoryview(b"")
         elif 0 not in tensor.shape:
             yield from self._torch(name, tensor, cast) if _is_torch(tensor) else self._numpy(name, tensor, cast)
 

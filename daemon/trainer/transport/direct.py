@@ -93,9 +93,7 @@ class _Outputs:
 
 def _cost(tensor: Any) -> int:
     """Return the bytes that a kept tensor counts as. A device's memory is scarcer than the host's."""
-    return int(
-        tensor.data.nbytes if isinstance(tensor, Raw) else tensor.nbytes * (1 if getattr(tensor, "is_cpu", True) else 8)
-    )
+    return int(tensor.nbytes * (1 if getattr(tensor, "is_cpu", True) else 8))
 
 
 @dataclass(slots=True)
