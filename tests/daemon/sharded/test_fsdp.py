@@ -20,10 +20,11 @@ from support.trainer_head import tensors_of
 from patchswarm import Publisher
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
+from patchswarm.daemon.trainer.scale_rule import Rule
 
 transformers = pytest.importorskip("transformers")
 
-from quantized_checkpoints import write_quantized  # noqa: E402
+from quantized_checkpoints import write_like, write_quantized  # noqa: E402
 from support import fp8_bases  # noqa: E402
 from support import sharded_jobs as jobs  # noqa: E402
 
@@ -191,6 +192,40 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
     alone.publish(plain, quantize_like=nvfp4)
     with alone.client.lease(alone.stream) as lease:
         cluster.check(results[1], reference=lease.path)
+
+
+def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cluster, four):
+    pytest.importorskip("compressed_tensors")
+    (plain := cluster.folder()).mkdir()
+    (plain / "config.json").write_text("{}")
+    jobs.save_file({"layers.0.o_proj.weight": jobs.torch.randn(64, 128)}, plain / "model.safetensors")
+    served = write_quantized(plain, cluster.folder(), "int4")
+    edit_weights(plain, lambda tensors: {name: each + each.flip(0) / 5 for name, each in tensors.items()})
+
+    old = four.run(jobs.restart_with_columns, "old-rule", plain, quantize_like=served, as_released=True)[0]
+    cluster.check(old, reference=write_like(plain, cluster.folder(), served, Rule.FRESH))
+    cluster.head.client.publish(served, stream="new-rule")
+    new = four.run(jobs.restart_with_columns, "new-rule", plain, quantize_like=served)[0]
+    cluster.check(new, reference=write_like(plain, cluster.folder(), served))
+    for stream in ("old-rule", "new-rule"):
+        assert four.run(jobs.restart_with_columns, stream, plain, quantize_like=served)[0].patch_bytes == 0
+
+
+def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_one(cluster, four):
+    pytest.importorskip("compressed_tensors")
+    (plain := cluster.folder()).mkdir()
+    (plain / "config.json").write_text("{}")
+    name, turn = "layers.0.o_proj.weight", jobs.torch.linalg.qr(jobs.torch.randn(128, 128)).Q
+    jobs.save_file({name: jobs.torch.randn(64, 128)}, plain / "model.safetensors")
+    served = write_quantized(plain, cluster.folder(), "nvfp4")
+    edit_weights(plain, lambda tensors: {name: tensors[name] @ turn})
+
+    for call in (jobs.restart_with_columns, "rotated", plain), (jobs.publish_async,):
+        assert_failed(four.attempt(*call, quantize_like=served), "BadTensorError", "was rotated")
+    edit_weights(plain, lambda _: {name: jobs.torch.randn(64, 128)})
+    for version, gather in enumerate((False, True), 1):
+        for result in four.run(jobs.restart_with_columns, "rotated", plain, quantize_like=served, gather=gather):
+            assert (result.version, sum("are unrelated" in each for each in result.warnings)) == (version, 1)
 
 
 def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):
