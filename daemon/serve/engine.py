@@ -235,12 +235,13 @@ class EngineSupervisor:
 
     async def _declared_command(self) -> EngineCommand:
         """Return the command with the declared settings, which the other nodes get too."""
+        command = await asyncio.to_thread(self._settings.command.loading, self._folder)
         with contextlib.suppress(LocalError):
             await self._updater.context.model.look()
         if added := self._declared.choose(self._updater.settings.declaration(), self._fixed, time.monotonic()):
             _log.info("adding the stream's engine settings", flags=self._declared.flags(added))
         self._others.engine_settings = declaration_of(added).encode()
-        return self._settings.command.declaring(added)
+        return command.declaring(added)
 
     async def _redeclared(self) -> _End:
         """Return when the declared settings need a new engine, and this one may stop."""

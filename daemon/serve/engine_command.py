@@ -16,14 +16,18 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
+import structlog
+
 from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, updatable_options
-from ..engines.vllm.releases import needed_options
+from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
 from .engine_support import Support, find_support
 from .placement import Placement, is_on
 from .processes import child_environment
+
+_log = structlog.get_logger()
 
 HOST: Final = "127.0.0.1"
 
@@ -70,7 +74,7 @@ class EngineCommand:
     start_limit_s: int = 0
     """Replaces the engine's own limit on a start, unless it is 0."""
     variables: Mapping[str, str] = field(default_factory=dict)
-    """The declared settings that the engine takes from its environment."""
+    """The variables that the declared settings and the model need. Those of the user win."""
 
     @classmethod
     def of(
@@ -138,7 +142,17 @@ class EngineCommand:
         else:
             last = option_words(OVERRIDES[self.kind], entries | (self._overrides or {})) if entries else []
         # The user's options follow ours, so they also win in a spelling that is not known here.
-        return replace(self, arguments=(*options, *self.arguments, *last), variables=variables)
+        return replace(self, arguments=(*options, *self.arguments, *last), variables={**self.variables, **variables})
+
+    def loading(self, folder: Path) -> EngineCommand:
+        """Return the command with what the model in `folder` needs if no plugin chooses kernels. This blocks."""
+        if self.kind != "vllm" or self._support.chooses_kernels:
+            return self
+        needed = needed_variables(self._support.release, folder)
+        if added := {name: value for name, value in needed.items() if name not in os.environ}:
+            why = "the default fails on Humming's kernels, which this release's plugin would avoid"
+            _log.warning("changing how vLLM reloads", reason=why, **added)
+        return replace(self, variables={**self.variables, **added})
 
     @cached_property
     def _given(self) -> dict[str, list[str]]:

@@ -31,6 +31,7 @@ with contextlib.suppress(Exception):
         found["plugin"] = plugin.version
         found["has_sums"] = bool(importlib.util.find_spec("patchswarm.protocol.codec.hashing.element_sum"))
         found["has_range"] = bool(importlib.util.find_spec("patchswarm.daemon.engines.release_range"))
+        found["has_choice"] = bool(importlib.util.find_spec("patchswarm.daemon.engines.vllm.kernel_choice"))
 print("\\n" + json.dumps(found))
 """
 """A script for the engine's Python that prints a `_Found` as JSON. It imports neither the engine nor the plugin."""
@@ -47,6 +48,7 @@ class _Found(msgspec.Struct, frozen=True):
     has_route: bool = True
     has_sums: bool = False
     has_range: bool = False
+    has_choice: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,8 @@ class Support:
     """What will and will not work, or "" if everything will."""
     updates: bool = True
     """False if not even full reloads can work."""
+    chooses_kernels: bool = False
+    """Whether the plugin steers the engine to kernels that it can update."""
 
 
 def find_support(kind: str, program: Path, environment: Mapping[str, str]) -> Support:
@@ -85,7 +89,7 @@ def find_support(kind: str, program: Path, environment: Mapping[str, str]) -> Su
 
 
 def _judge(found: _Found, supported: ReleaseRange, route: str) -> Support:
-    result = partial(Support, found.release, found.plugin, deltas=False)
+    result = partial(Support, found.release, found.plugin, deltas=False, chooses_kernels=found.has_choice)
     engine, series = f"{supported.engine} {found.release}", numbers(found.release)[:2]
     is_below = bool(found.release) and numbers(found.release) < supported.first
     if is_below and not found.has_route:

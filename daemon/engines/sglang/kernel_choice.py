@@ -48,6 +48,15 @@ def choose(model_config: Any) -> list[Choice]:
     return announce([Choice(f"--fp8-gemm-backend {backend}", REQUANTIZES)])
 
 
+def refusal(model: Any) -> str:
+    """Return why the kernels that a model has got cannot be reloaded, or ""."""
+    layers = (each for each in model.modules() if not getattr(each, "is_fallback", False))
+    if any("Humming" in type(getattr(each, "quant_method", None)).__name__ for each in layers):
+        options = "--quantization humming and --moe-runner-backend humming"
+        return f"SGLang converts weights for Humming only at its start; leave out {options}"
+    return ""
+
+
 def remedies(arguments: Any, model_config: Any) -> tuple[str, str]:
     """Return `Repacker.flags` and `Repacker.rounding_flags` for a server with these arguments."""
     given = {option: getattr(arguments, name, "auto") for name, option in _OPTIONS.items()}

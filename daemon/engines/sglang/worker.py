@@ -51,8 +51,8 @@ class SglangWorker(Worker):
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(partial(releases.setting, arguments))
-        if rejection := self._updater.load_rejection("an update"):  # it holds for full reloads too
-            self.forbidden = rejection.rstrip(".")
+        if rejection := self._updater.load_rejection("an update") or kernel_choice.refusal(self.model):
+            self.forbidden = rejection.rstrip(".")  # it holds for full reloads too
             if draft:
                 _log.warning("patchswarm: a version with weights for the draft model will be refused: %s", rejection)
 

@@ -101,7 +101,7 @@ def _prefer_marlin(config: Any) -> Iterator[Choice]:
         is_native = fp8 == groups and not is_weight_only and not any(each["weights"].get("group_size") for each in fp8)
     else:
         is_native = config.model_config.quantization in _NATIVE_FP8
-    if is_native:  # other kernels come before both
+    if is_native or config.model_config.quantization == "humming":  # the order of the two then decides nothing
         return
     linear, experts = (any("humming" in each for each in own) for own in (_own_linear(config), _own_experts(config)))
     if linear or experts or _own_humming() or any(each["weights"].get("num_bits") not in {4, 8} for each in groups):

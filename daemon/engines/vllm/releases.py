@@ -10,8 +10,10 @@ import contextlib
 import copy
 import json
 import os
+import re
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from ..release_range import ReleaseRange, numbers
@@ -19,6 +21,8 @@ from ..release_range import ReleaseRange, numbers
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
 DIRECT: Final = "_ckpt_param_names"
 """From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
+_CONFIGS: Final = ("config.json", "hf_quant_config.json")
+_PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]*(nvfp4|awq|gptq|auto-round)')
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """0.33 reloads these wrongly. The other models' hooks leave the weights alone, or their loaders call them."""
 
@@ -26,6 +30,16 @@ _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_no
 def needed_options(release: str) -> list[str]:
     """Return the option for /inference/v1/generate, which the development mode includes from 0.35."""
     return ["--enable-scale-out"] if SUPPORTED.first <= numbers(release) < (0, 35) else []
+
+
+def needed_variables(release: str, folder: Path) -> dict[str, str]:
+    """Return the variables that vLLM needs to reload the model in `folder`, if no plugin chooses its kernels.
+
+    On Hopper it takes Humming for INT4 and NVFP4. The direct reload, its default from 0.35, fails on that.
+    """
+    texts = (each.read_text(errors="replace") for each in map(folder.joinpath, _CONFIGS) if each.is_file())
+    fails = numbers(release) >= (0, 35) and any(map(_PACKED.search, texts))
+    return {"VLLM_RELOAD_MODE": "layerwise"} if fails else {}
 
 
 @contextlib.contextmanager
@@ -59,6 +73,8 @@ def model_refusal(model: Any) -> str:
                 module.validate_weight_reload()
     except RuntimeError as error:
         return str(error)
+    if not reloads_parts(model) and (problem := _direct_problem(model)):
+        return f"{problem}; leave out VLLM_RELOAD_MODE=direct"
     return ""
 
 
@@ -105,7 +121,7 @@ def reload_mode(model: Any, *, whole: bool) -> Iterator[None]:
             yield
     elif DIRECT not in state:
         yield
-    elif reloads_parts(model) and not (whole and _fits_direct_mode(model)):
+    elif reloads_parts(model) and not (whole and _direct_problem(model) == ""):
         names = state.pop(DIRECT)
         try:
             yield
@@ -121,16 +137,18 @@ def reload_mode(model: Any, *, whole: bool) -> Iterator[None]:
             raise
 
 
-def _fits_direct_mode(model: Any) -> bool:
-    """Run the checks with which a direct reload begins. They change nothing."""
+def _direct_problem(model: Any) -> str | None:
+    """Run the checks with which a direct reload begins, and return their error or "". None if the release has none."""
     try:
         from vllm.model_executor.model_loader.reload.direct import _check_params_kept, _checkpoint_views
 
         _check_params_kept(model)
         _checkpoint_views(model)
-    except (ImportError, RuntimeError):
-        return False
-    return True
+    except ImportError:
+        return None
+    except RuntimeError as error:
+        return str(error)
+    return ""
 
 
 def start_reload(model: Any) -> None:

@@ -235,7 +235,7 @@ class MemberNode:
         declared = Declaration.decode(order.engine_settings)
         if declared.unknown:
             return 1, f"its release of patchswarm does not know the engine setting {declared.unknown[0]}"
-        command = self._command.declaring(declared.settings.given())
+        command = (await asyncio.to_thread(self._command.loading, folder)).declaring(declared.settings.given())
         line = command.line(self._links.put(FOLDER, folder), port)
         async with processes.run(line, command.environment(), stop_s=STOP_S, tail=True) as process:
             while self._order.start == order.start:

@@ -11,13 +11,14 @@ from safetensors.torch import save_file
 
 from patchswarm.daemon.engines import sglang_plugin, vllm_plugin
 from patchswarm.daemon.engines.placement.choice import has_unrounded_scales
-from patchswarm.daemon.engines.vllm import humming, kernel_choice
+from patchswarm.daemon.engines.sglang import kernel_choice as sglang_choice
+from patchswarm.daemon.engines.vllm import humming, kernel_choice, releases
 
 E8M0, EXPERTS, DISABLED = "VLLM_USE_DEEP_GEMM_E8M0", "VLLM_MOE_USE_DEEP_GEMM", "VLLM_DISABLED_KERNELS"
 DENSE = "DeepGemmFp8BlockScaledMMKernel"
 MODULES = """vllm vllm.platforms vllm.utils vllm.model_executor.kernels vllm.v1.worker.worker_base
 vllm.model_executor.layers.quantization.utils.humming sglang.srt.layers sglang.srt.layers.quantization
-sglang.srt.runtime_context"""
+sglang.srt.runtime_context vllm.model_executor.model_loader.reload.direct"""
 
 
 @pytest.fixture
@@ -137,6 +138,18 @@ def test_humming_is_refused_where_no_reload_is_right():
         humming.confirm(layers, captured)
     layers[0].quant_method = type("HummingMoEMethod", (), {})()
     assert "--quantization humming" in humming.refusal(layers, layerwise=True)
+    assert "--quantization humming" in sglang_choice.refusal(layers)
+
+
+def test_a_direct_mode_that_the_user_demands_is_checked_at_the_start(engine):
+    layers = torch.nn.Module()
+    setattr(layers, releases.DIRECT, ())
+    engine._checkpoint_views.side_effect = RuntimeError("too small")
+    assert not releases.model_refusal(layers)
+    os.environ["VLLM_RELOAD_MODE"] = "direct"
+    assert releases.model_refusal(layers) == "too small; leave out VLLM_RELOAD_MODE=direct"
+    del engine._checkpoint_views  # as in 0.34
+    assert not releases.model_refusal(layers)
 
 
 @pytest.mark.parametrize(

@@ -89,3 +89,25 @@ def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(
     assert installed(tmp_path, "sglang", "0.5.9").allowing(60).arguments[-2:] == ("--watchdog-timeout", "1800")
     with pytest.raises(BadInputError, match="--weight-cache-mode"):
         installed(tmp_path, "sglang", "1.0.1", arguments=["--weight-cache-mode", "client"])
+
+
+@pytest.mark.parametrize(
+    ("scheme", "chooses", "own", "mode"),
+    [
+        ('"format": "pack-quantized"', False, None, "layerwise"),
+        ('"quant_algo": "NVFP4"', False, None, "layerwise"),
+        ('"quant_algo": "NVFP4"', False, "auto", "auto"),
+        ('"quant_algo": "NVFP4"', True, None, None),
+        ('"quant_method": "fp8"', False, None, None),
+    ],
+)
+def test_four_bits_reload_layerwise_if_no_plugin_chooses_kernels(tmp_path, monkeypatch, scheme, chooses, own, mode):
+    command = installed(tmp_path, "vllm", "0.36.0")
+    (tmp_path / "config.json").write_text(f'{{"quantization_config": {{{scheme}}}}}')
+    if chooses:
+        (tmp_path / "patchswarm/daemon/engines/vllm/kernel_choice").mkdir(parents=True)
+    if own:
+        monkeypatch.setenv("VLLM_RELOAD_MODE", own)
+    with capture_logs() as lines:
+        assert command.loading(tmp_path).declaring({}).environment().get("VLLM_RELOAD_MODE") == mode
+    assert len(lines) == (mode == "layerwise")

@@ -33,13 +33,22 @@ def install(folder, capability):
     KernelRuntime._get_compiler, config._cuda_compiler_version = lambda: None, lambda _: (13, 0)
     base.torch = SimpleNamespace(**vars(torch) | {"cuda": SimpleNamespace(device=contextlib.nullcontext)})
     tune.get_heuristics_config = lambda *_, **__: []  # tile sizes for a forward pass
-    ops.repack_weight, ops.convert_weight = _repack, _convert
+    ops.repack_weight, ops.convert_weight, ops.process_mxfp4_w4a8_weight = _repack, _convert, _shrink
 
 
 @imitates("Humming's repacking")
 def _repack(inputs, weight_bits, activation_bits, use_packed_k_layout, **_):
     words = (64 if use_packed_k_layout else 256 // activation_bits) * weight_bits // 32
     return inputs.unflatten(-1, (-1, words)).transpose(-3, -2).flatten(-2).contiguous()
+
+
+@imitates("Humming's rescaling of MXFP4")
+def _shrink(inputs, exponents, **_):
+    """Drop the sign of zeros. The kernel also divides groups by 2**exponents, for which this lowers their codes."""
+    shifts = torch.arange(0, 32, 4, dtype=torch.int32)
+    codes = (inputs[..., None] >> shifts & 15).view(exponents.numel(), -1)
+    sizes = ((codes & 7) - 2 * exponents.reshape(-1, 1).int()).clamp(min=0)
+    return ((sizes | (codes & 8) * (sizes > 0)).view(*inputs.shape, 8) << shifts).sum(-1, dtype=torch.int32)
 
 
 @imitates("Humming's recoding of integers")
