@@ -30,7 +30,7 @@ from .gains import Gain, field_with
 from .module_state import held_tensors
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
-from .repacker import Repacker
+from .repacker import EXPERT_INPUT_SCALES, Repacker, like
 from .requantization import are_shared, powers_of_two
 from .tracing import Field, Indices, Placement, as_integers, encode, model_tensors, read_units, tensor_format, trace
 
@@ -98,7 +98,8 @@ class Layout:
             for name, parameters in self._as_loaded.items()
             if _layout(parameters) != _layout(_own(self._modules[name]))
         }
-        self.trace = trace(model, checkpoint, {self._modules[name]: self._as_loaded[name] for name in self._reshaped})
+        stand_ins = {self._modules[name]: _before_loading(self._as_loaded[name]) for name in self._reshaped}
+        self.trace = trace(model, checkpoint, stand_ins)
         self._placements: dict[str, list[Placement]] = {}
         """The placements after post-processing, by the parameter that was loaded. Computed parameters have none."""
         breathe()
@@ -375,7 +376,7 @@ class Layout:
                 sum(each.size for each in copied) == meta.numel()
                 and parameter not in self.trace.derived
                 # Engines keep the largest of FP8 experts' input scales, and branch only to warn that they differ.
-                and not (repacking.shared and name.endswith("_input_scale"))
+                and not (repacking.shared and name in EXPERT_INPUT_SCALES)
                 and all(is_tensor_scale(each.tensor, self._layout[each.tensor]) for each in copied)
             ):
                 on_host = parameter + _ON_HOST
@@ -716,6 +717,14 @@ def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hash
     """Return a key that modules with the same post-processing share. `calibrate` notices any exception."""
     method = getattr(module, "quant_method", None)
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())
+
+
+def _before_loading(parameters: Checkpoint) -> Checkpoint:
+    """Give values to those meta parameters that loaders read."""
+    return {
+        name: like(each, torch.ones_like(each.data, device="cpu")) if name in EXPERT_INPUT_SCALES else each
+        for name, each in parameters.items()
+    }
 
 
 def _copy(placement: Placement, checkpoint: Checkpoint, parameter: torch.Tensor) -> None:

@@ -16,6 +16,8 @@ from torch.utils._pytree import tree_leaves
 
 from .tracing import set_parameters, storage_id
 
+EXPERT_INPUT_SCALES: Final = frozenset({"w13_input_scale", "w2_input_scale"})
+"""Parameters that must be 1 before a load, because both engines' loaders compare a new scale with any other value."""
 _DEPTH: Final = 6
 """Levels of helper objects that are copied, as in `quant_method.moe_kernel.fused_experts.quant_config`."""
 _COPIED_BYTES: Final = 1 << 22

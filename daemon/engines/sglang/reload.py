@@ -11,12 +11,13 @@ import torch
 
 from ..checkpoint import MappedCheckpoint
 from ..placement.module_state import fixed_addresses
-from ..placement.repacker import Repacker, like, replaced
+from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like, replaced
 from ..placement.tracing import extent, tensor_format
 from ..worker import UpdateRefusedError
 from . import absorbed
 
 _RECORD: Final = "_patchswarm_as_loaded"
+_UNSET: Final = "_patchswarm_unset"
 _CONVERTED: Final = re.compile(r"is_\w+_converted")
 """Flags with which a module skips its next post-processing."""
 
@@ -26,6 +27,7 @@ def record_parameters(model: torch.nn.Module) -> None:
     for module in model.modules():
         if getattr(module, "quant_method", None) is not None:
             own = module.named_parameters(recurse=False)
+            vars(module)[_UNSET] = [name for name, each in vars(module)["_parameters"].items() if each is None]
             with contextlib.suppress(RuntimeError, TypeError, ValueError):  # a subclass without plain data is reloaded
                 vars(module)[_RECORD] = {name: like(each, each.data.to("meta")) for name, each in own}
 
@@ -134,13 +136,15 @@ def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[s
     old = {}
     _forget_conversion(module)
     for name, first in vars(module)[_RECORD].items():
-        held = name if hasattr(module, name) else name.removesuffix("_packed")  # Marlin's weights lose this suffix
+        held = name if hasattr(module, name) else re.sub(r"_(packed|inv)$", "", name)  # Marlin drops these suffixes
         if getattr(module, held, None) is None:  # post-processing has deleted it, and will do so again
             device = next(iter(serving.values())).device
             setattr(module, name, like(first, torch.ones_like(first.data, device=device)))
             continue
         if held != name:
             module.register_parameter(name, torch.nn.Parameter(getattr(module, held).data, requires_grad=False))
+            if name.endswith("_inv"):  # Marlin would prefer the converted scales to the loaded ones
+                delattr(module, held)
         parameter = getattr(module, name)
         # Post-processing may also put a bare parameter of the same format in its place, which has no weight loader.
         if tensor_format(parameter) != tensor_format(first) or not vars(first).keys() <= vars(parameter).keys():
@@ -153,11 +157,16 @@ def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[s
             parameter.__class__ = type(first)
             vars(parameter).clear()
             vars(parameter).update(vars(first))
+            if name in EXPERT_INPUT_SCALES:
+                parameter.data.fill_(1)
     return old
 
 
 def _forget_conversion(module: torch.nn.Module) -> None:
     vars(module).update(dict.fromkeys(filter(_CONVERTED.fullmatch, vars(module)), False))
+    for name in vars(module).get(_UNSET, ()):
+        if not hasattr(module, name):  # post-processing has deleted this placeholder, and fails without it
+            module.register_parameter(name, None)
 
 
 def _move_back(module: torch.nn.Module, old: dict[str, torch.Tensor]) -> None:

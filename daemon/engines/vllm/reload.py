@@ -17,7 +17,7 @@ from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
 
 from ..placement.module_state import held_tensors
-from ..placement.repacker import Repacker, like
+from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like
 from ..placement.tracing import extent, storage_id, tensor_format
 from .releases import reloads_directly
 
@@ -68,6 +68,7 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
         if not reloads_directly(model):
             undo.enter_context(_wrapped(model, "load_weights", _load_with_plain_copies))
             undo.enter_context(_wrapped(layerwise, "_copy_and_restore_kernel_tensors", _restore_for_kernels))
+        undo.enter_context(_wrapped(model, "load_weights", _load_with_new_input_scales))
         yield
 
 
@@ -134,6 +135,26 @@ def _process_as_first_load(method: Any, process: Callable[[torch.nn.Module], Non
     """Drop the MoE kernel before post-processing, because vLLM packs unquantized CPU experts only without one."""
     method.moe_kernel = None
     process(layer)
+
+
+def _load_with_new_input_scales(model: torch.nn.Module, load: Callable[..., Any], weights: Iterable[Any]) -> Any:
+    """Set the input scales of FP8 experts to 1, as on the first load. Their loader refuses to replace another value.
+
+    Gate and up write the same scale. A layerwise reload counts both, and would finish the layer too early.
+    """
+    for layer in model.modules():
+        own: dict[str, Any] = dict(layer.named_parameters(recurse=False))
+        if "w13_weight" not in own or own["w13_weight"].dtype != torch.float8_e4m3fn:
+            continue
+        for name in own.keys() & EXPERT_INPUT_SCALES:
+            if not own[name].is_meta:
+                own[name].data.fill_(1)
+                continue
+            device = layerwise.get_layerwise_info(layer).restore_device
+            setattr(layer, name, scales := like(own[name], torch.ones_like(own[name].data, device=device)))
+            if name.startswith("w13") and scales.dim() == 1 and vars(layer)["moe_config"].is_act_and_mul:
+                vars(scales)["weight_loader_numel"] = 2 * scales.numel()
+    return load(weights)
 
 
 def _load_with_plain_copies(model: torch.nn.Module, load: Callable[..., Any], weights: Iterable[Any]) -> Any:
