@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save_file
 
 from patchswarm.daemon.trainer import file_quantize
 from patchswarm.daemon.trainer.export.reference import Reference
+from patchswarm.daemon.trainer.scale_rule import Rule
 
 _E2M1: Final = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 _FUSED: Final = re.compile(r"\b((q|k|v)_proj|q_a_proj|kv_a_proj_with_mqa)\b|\b(gate|up)_proj\b")
@@ -90,12 +91,11 @@ def write_quantized(plain: Path, folder: Path, name: str, layers: str = r"layers
     return folder
 
 
-def write_like(plain: Path, folder: Path, reference: Path) -> Path:
+def write_like(plain: Path, folder: Path, reference: Path, rule: Rule = Rule.SERVED) -> Path:
     """Copy a 16-bit checkpoint as `patchswarm publish --quantize-like` would publish it."""
     shutil.copytree(plain, folder, ignore=shutil.ignore_patterns("*.safetensors*"))
-    file_quantize.write_quantized(
-        Reference(reference), plain, [each.name for each in plain.iterdir()], folder, None, ()
-    )
+    (served := Reference(reference)).scaling.follow(rule)
+    file_quantize.write_quantized(served, plain, [each.name for each in plain.iterdir()], folder, None, ())
     return folder
 
 

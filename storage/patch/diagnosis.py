@@ -42,6 +42,8 @@ def explain_large_patch(old: Layout, new: Layout, file_bytes: Mapping[int, int],
             "the weights were requantized, with other scales or rounding than those of the previous version's "
             "quantizer, which costs one large patch"
         )
+    elif quantized:
+        otherwise += ", or when weights are requantized with other scales"
     causes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for number, size in file_bytes.items():
         file = new.files[number]

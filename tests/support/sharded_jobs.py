@@ -20,6 +20,7 @@ from patchswarm import Publisher
 from patchswarm.daemon.integrations.trl import PatchswarmCallback
 from patchswarm.daemon.trainer import collective
 from patchswarm.daemon.trainer.link import Link
+from patchswarm.daemon.trainer.sharded.group import RankGroup
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
@@ -99,6 +100,16 @@ def publish_to_streams(job, references):
         publisher = job.publishers.setdefault(stream, Publisher(stream))
         publisher.publish_model_async(job.model, quantize_like=reference, timeout_s=120)
     return [job.publishers[stream].flush() and job.publishers[stream].last for stream in references]
+
+
+def restart_with_columns(job, stream, folder, *, as_released=False, **options):
+    """Publish a folder's matrices from a new Publisher, cut within their groups. `as_released` follows 0.4.0."""
+    job.publisher, job.model = Publisher(stream), {}
+    for name, whole in load_file(folder / "model.safetensors").items():
+        first, end = 24 * job.rank, 24 * (job.rank + 1) if job.rank + 1 < job.world else None
+        job.model[name] = patchswarm.Shard(whole[:, first:end], shape=whole.shape, offsets=(0, first))
+    with mock.patch.object(RankGroup, "waits_together", not as_released):
+        return publish(job, **options)
 
 
 def begin_async(job):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import astuple, replace
 from typing import Final
 
@@ -16,6 +17,7 @@ from ...errors import BadInputError, DaemonError
 from ..layout_check import Known
 from ..outage import TRANSIENT
 from ..scale_rule import Rule, describe_latest
+from ..tensors.arrays import Raw
 from ..tensors.stored import Stored, read
 from .block_fp8 import BlockFp8, ServedFp8
 from .blocks import as_torch
@@ -33,6 +35,12 @@ _OLD_DAEMON: Final = (
     "the daemon is too old to tell how this stream's scales were chosen, so they are computed afresh, which moves "
     "weights that were dequantized from the served checkpoint by up to 7%: upgrade it before you start a new stream"
 )
+_GOES_ON: Final = (
+    "stream %s goes on with fresh scales, as in release 0.4.0. To keep the served checkpoint's instead, publish that "
+    "checkpoint itself or use a new stream, and then restart"
+)
+
+_log: Final = logging.getLogger("patchswarm")
 
 
 class Scaling:
@@ -58,6 +66,10 @@ class Scaling:
         for _, weight in sorted(weights.items()):
             by_format[weight.format].append(weight)
         self._sampled = [each for own in by_format.values() for each in own[:: 1 + len(own) // _SAMPLES_PER_FORMAT]]
+        self._names = [name for each in self._sampled for name in (each.scales, each.values) if name]
+        self._squares = {
+            each.scales: each.format for each in self._sampled if each.scales and isinstance(each.format, BlockFp8)
+        }
         self._samples = read({each.scales: stored[each.scales] for each in self._sampled if each.scales}, _SAMPLE_BYTES)
 
     @property
@@ -83,10 +95,14 @@ class Scaling:
         if latest.scale_rule is None:
             return None
         known = latest.tensors or {}
-        specs = ((each.values, self._stored[each.values].spec) for each in self._sampled)
+        specs = ((name, self._stored[name].spec) for name in self._names)
         has_format = all(known.get(name) == (spec.dtype, spec.shape) for name, spec in specs)
         is_other = has_format and latest.scale_rule in (Rule.FRESH, Rule.POWER_OF_TWO)
-        return Rule(latest.scale_rule) if is_other and not self._is_served(client, stream, known) else Rule.SERVED
+        if not is_other or self._is_foreign(client, stream, known):
+            return Rule.SERVED
+        if latest.scale_rule == Rule.FRESH:
+            _log.warning(_GOES_ON, stream)
+        return Rule(latest.scale_rule)
 
     def follow(self, rule: Rule | None, *, power_of_two: bool = False) -> None:
         """Go on with the result of `rule_of`, or change to powers of two. Raises BadInputError."""
@@ -98,18 +114,25 @@ class Scaling:
 
     def needs_rounding(self) -> bool:
         """Return whether square FP8 blocks have other scales than powers of two. Raises BadInputError without any."""
-        if not (squares := [each for each in self._sampled if isinstance(each.format, BlockFp8)]):
+        if not self._squares:
             raise BadInputError("fp8_power_of_two needs a served checkpoint in block FP8", remedy="leave it out")
-        scales = (each.format.decoded_scales(as_torch(self._samples[each.scales or ""])) for each in squares)
+        return self._has_other_scales(self._samples.__getitem__)
+
+    def _has_other_scales(self, tensor: Callable[[str], Raw]) -> bool:
+        scales = (fp8.decoded_scales(as_torch(tensor(name))) for name, fp8 in self._squares.items())
         return any((each.frexp().mantissa > 0.5).any() for each in scales)
 
-    def _is_served(self, client: Client, stream: str, known: Known) -> bool:
-        """Return whether the latest version is the served checkpoint itself, by the best evidence on this node."""
+    def _is_foreign(self, client: Client, stream: str, known: Known) -> bool:
+        """Return whether the latest version is the served checkpoint itself, or has scales that no such rule gives.
+
+        The evidence is the best that this node has: the bytes, their signed sums, or the order of the tensors.
+        """
         if self.rule is Rule.POWER_OF_TWO:  # this process has published it, and the files may be gone
             return False
-        names = [name for each in self._sampled for name in (each.scales, each.values) if name and name in known]
         with contextlib.suppress(DaemonError, OSError), client.tensors(stream) as tensors:
-            return all(tensors[name].tobytes() == read({name: self._stored[name]})[name].data for name in names)
+            return self._has_other_scales(lambda name: Raw(*known[name], tensors[name].tobytes())) or all(
+                tensors[name].tobytes() == read({name: self._stored[name]})[name].data for name in self._names
+            )
         try:
             sums = client.sums(stream)
         except TRANSIENT:
@@ -117,7 +140,7 @@ class Scaling:
         except LocalError:
             order = sorted(self._stored, key=lambda name: (self._stored[name].path, self._stored[name].offset))
             return order == [name for name in known if name in self._stored]
-        for name in names:
+        for name in self._names:
             tensor = as_torch(read({name: self._stored[name]})[name])
             try:
                 check_sums({name: tensor}, sums, ignore_missing=True)

@@ -1,7 +1,7 @@
 """Carry out a rank's schedule: read its boxes, swap them with other ranks, and yield the pieces that it supplies.
 
 Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a border between two boxes
-cuts a quantized block, the ranks swap only their largest magnitudes in that block.
+cuts a quantized block, the ranks swap only their largest magnitudes and rounding errors in that block.
 """
 
 from __future__ import annotations

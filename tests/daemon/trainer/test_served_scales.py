@@ -1,0 +1,189 @@
+"""Versions keep the served checkpoint's scales while the weights fit them, and a stream keeps its rule."""
+
+import contextlib
+import hashlib
+import json
+import shutil
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from support.hf_models import torch
+from support.local_service import STREAM
+from support.trainer_head import tensors_of
+
+pytest.importorskip("compressed_tensors")
+
+from click.testing import CliRunner
+from quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_like, write_quantized
+from safetensors.torch import save_file
+
+from patchswarm import Publisher
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.trainer.quantization import blocks, row_groups
+from patchswarm.daemon.trainer.scale_rule import Rule
+from patchswarm.storage.checkpoint.reader import scan
+from patchswarm.storage.patch.diagnosis import explain_large_patch
+
+MODULE = "model.layers.0.self_attn.o_proj."
+WEIGHT = MODULE + "weight"
+RELEASED = {
+    "fp8": "d40c0137dfd5345d",
+    "mxfp8": "80c640bf35d5fd1f",
+    "nvfp4": "44e00e918a7bbca9",
+    "int4": "da7e10413c247a03",
+}
+"""The SHA-256 of the file that 0.4.0 writes for `weights(1)`, like a checkpoint of `weights(0)`."""
+
+
+def weights(seed):
+    uniform = np.frombuffer(hashlib.shake_128(bytes([seed])).digest(4 << 15), np.int8).reshape(4, 128, 256)
+    return torch.from_numpy(uniform.sum(0) / 2**13)
+
+
+def saved(folder, weight):
+    folder.mkdir()
+    save_file({WEIGHT: weight.bfloat16()}, folder / "model.safetensors")
+    (folder / "config.json").write_text("{}")
+    return folder
+
+
+def edit(folder, **tensors):
+    changed = {MODULE + key: each for key, each in tensors.items()}
+    save_file(read_tensors(folder) | changed, folder / "model.safetensors")
+
+
+@pytest.fixture
+def served(tmp_path):
+    return lambda name: write_quantized(saved(tmp_path / "plain", weights(0)), tmp_path / "served", name)
+
+
+@pytest.fixture
+def restarted(head, staging):
+    return lambda: Publisher(STREAM, client=head.client, staging=staging)
+
+
+def command(head, folder, reference, *flags):
+    arguments = ["publish", str(folder), "--stream", STREAM, "--quantize-like", str(reference), *flags]
+    return json.loads(CliRunner().invoke(main, [*arguments, "--socket", str(head.socket), "--json"]).stdout)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_untrained_weights_keep_their_bytes_and_others_are_as_exact_as_with_fresh_scales(
+    publisher, head, served, tmp_path, name
+):
+    reference, (kind, values_key, scales_key, _) = served(name), FORMATS[name]
+    stored = read_tensors(reference)
+    values, scales = stored[MODULE + values_key], stored[MODULE + scales_key]
+    codes = values.view(torch.uint8)
+    codes[:2] = 0x88 if kind.endswith("4") else 0x80  # groups of zeros, which are negative except in INT4
+    codes[2] = 0x9B if kind.endswith("4") else 0x62  # low peaks, as GPTQ leaves them
+    if kind != "fp8":
+        scales.view(torch.uint8)[0] = 0
+    if kind == "int4":
+        scales[3] *= -1  # as AutoRound has them
+    edit(reference, **{values_key: values, scales_key: scales})
+    publisher.publish(read_dequantized(reference, name), quantize_like=reference)
+    assert tensors_of(head.path()) == tensors_of(reference)
+
+    shutil.rmtree(reference)
+    for size in (0.003, 0.8, 1, 40):
+        trained = saved(tmp_path / f"trained{size}", weight := size * weights(1))
+        publisher.publish(trained, quantize_like=reference)
+        both = head.path(), write_quantized(trained, tmp_path / f"fresh{size}", name)
+        ours, fresh = (read_dequantized(each, name)[WEIGHT] for each in both)
+        assert (ours - weight).norm() < 1.03 * (fresh - weight).norm()
+
+
+def test_a_trainer_that_imitates_int4_gets_its_own_rounding_near_the_served_weights(publisher, head, served, tmp_path):
+    reference = served("int4_qat")
+    trained = saved(tmp_path / "trained", read_dequantized(reference, "int4_qat")[WEIGHT] + weights(1) / 100)
+    publisher.publish(trained, quantize_like=reference)
+    assert tensors_of(head.path()) == tensors_of(write_quantized(trained, tmp_path / "fresh", "int4_qat"))
+
+
+@pytest.mark.parametrize("shape", [(1, 2), (128, 1), ()])
+def test_an_fp8_scale_stays_until_a_value_no_longer_fits(publisher, head, served, shape):
+    edit(reference := served("fp8_compressed"), weight_scale=torch.full(shape, scale := 3 / 2**14))
+    for peak, factor in ((300, 1), (460, 1), (470, 2), (920, 2), (940, 4), (460, 1)):
+        (weight := weights(0))[0, 0] = peak * scale
+        publisher.publish({WEIGHT: weight}, quantize_like=reference)
+        stored = read_tensors(head.path())
+        first, *others = stored[MODULE + "weight_scale"].flatten().tolist()
+        assert [first, *others] == [factor * scale] + [scale] * len(others)
+        assert float(stored[WEIGHT][0, 0]) * factor == pytest.approx(peak, rel=0.04)
+
+
+def test_a_tensor_s_scale_is_large_enough_for_its_values_to_survive_fp16(publisher, head, served):
+    edit(reference := served("fp8_compressed"), weight_scale=torch.tensor(3 / 2**18))
+    publisher.publish({WEIGHT: weights(0) / 16}, quantize_like=reference)
+    assert read_tensors(head.path())[MODULE + "weight_scale"] == 3 / 2**15
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_a_stream_of_the_last_release_keeps_its_bytes_until_it_returns_to_the_served_checkpoint(
+    restarted, head, served, tmp_path, name
+):
+    reference, trained = served(name), saved(tmp_path / "trained", weights(1))
+    restarted().publish(write_like(trained, tmp_path / "released", reference, Rule.FRESH))
+    restarted().publish(trained, quantize_like=reference)
+    restarted().publish_async(trained, quantize_like=reference).result()
+    restarted().publish_model(read_tensors(trained), quantize_like=reference)
+    restarted().publish_model_async(read_tensors(trained), quantize_like=reference).result()
+    command(head, trained, reference)
+    files = {(head.path(version) / "model.safetensors").read_bytes() for version in range(1, 7)}
+    assert [hashlib.sha256(each).hexdigest()[:16] for each in files] == [RELEASED[name]]
+
+    restarted().publish(reference)
+    restarted().publish(trained, quantize_like=reference)
+    restarted().publish(read_dequantized(reference, name), quantize_like=reference)
+    assert tensors_of(head.path()) == tensors_of(reference)
+
+
+def test_a_stream_with_another_tool_s_fp8_changes_to_the_served_scales(publisher, head, served, tmp_path):
+    publisher.publish(write_quantized(saved(tmp_path / "other", weights(1)), tmp_path / "theirs", "fp8"))
+    publisher.publish(read_dequantized(reference := served("fp8"), "fp8"), quantize_like=reference)
+    assert tensors_of(head.path()) == tensors_of(reference)
+
+
+def test_powers_of_two_are_a_lasting_choice_whose_cost_is_told_once(restarted, head, served, tmp_path):
+    reference, plain, publisher = served("fp8"), tmp_path / "plain", restarted()
+    publisher.publish(reference)
+    (warning,) = command(head, plain, reference, "--fp8-power-of-two")["warnings"]
+    assert "move by about 2.6%" in warning
+    assert (read_tensors(head.path())[MODULE + "weight_scale_inv"].frexp().mantissa == 0.5).all()
+    assert command(head, plain, reference, "--fp8-power-of-two")["warnings"] == []
+    restarted().publish(plain, quantize_like=reference)
+    assert tensors_of(head.path()) == tensors_of(head.path(2))
+
+    with scan(head.path(1)) as old, scan(head.path(2)) as new:
+        assert "were requantized" in explain_large_patch(old.layout, new.layout, {1: 1 << 16})[0]
+        assert "learning rate" in explain_large_patch(new.layout, new.layout, {1: 1 << 16})[0]
+
+    publisher.publish(reference)
+    for warnings in ([warning], []):
+        publisher.publish_model(read_tensors(plain), quantize_like=reference, fp8_power_of_two=True)
+        assert publisher.last.warnings == warnings
+        assert tensors_of(head.path()) == tensors_of(head.path(2))
+    for other in (None, write_quantized(plain, tmp_path / "int4", "int4")):
+        with pytest.raises(BadInputError, match="fp8_power_of_two needs"):
+            publisher.publish(plain, quantize_like=other, fp8_power_of_two=True)
+
+
+def test_the_library_runs_with_the_weight_s_device_as_the_current_one(publisher, served, monkeypatch):
+    current, seen, second = [], [], torch.device("cuda:1")
+
+    @contextlib.contextmanager
+    def guard(device):
+        current.append(device)
+        yield
+        current.pop()
+
+    compressor = row_groups.RowGroups("MXFP4", 32, ("U8", "U8"))._compressor
+    compress = compressor.compress
+    monkeypatch.setattr(compressor, "compress", lambda *arguments: seen.extend(current) or compress(*arguments))
+    monkeypatch.setattr(torch.cuda, "device", guard)
+    monkeypatch.setattr(row_groups, "device_of", lambda _: blocks.device_of(SimpleNamespace(device=second)))
+    publisher.publish({WEIGHT: weights(0)}, quantize_like=served("mxfp4"))
+    assert (seen, current) == ([second], [])
