@@ -24,11 +24,12 @@ _PARALLEL: Final = 0.7
 _UNRELATED: Final = 0.25
 """The mean cosine of the channels below which two matrices have nothing in common."""
 _LEAST_SPREAD: Final = 0.1
-_LEAST_MEAN: Final = math.log(2)
+_LEAST_MEAN: Final = math.log(3)
 """Factors whose logarithms have a smaller standard deviation and mean disturb a scale no more than training does."""
 _REMAINDER: Final = 0.5
-"""The share of the logarithms that may remain where factors cancel."""
-_SAME_ANGLES: Final = 0.55
+"""The share of the logarithms that may remain where factors cancel. Training leaves more than 1."""
+_SAME_ANGLES: Final = 0.6
+"""By how much the angles between rows must correlate more than the values do. A rotation gives 0.9 in 4 bits."""
 _RIDGE: Final = 0.3
 
 
@@ -51,14 +52,6 @@ def log_factors(pair: Pair) -> Floats:
     return np.where(cosines > _PARALLEL, np.log(factors), np.nan)
 
 
-def _is_cancelled(factors: Floats, producer: Floats) -> bool:
-    """Return whether `log_factors` are far from zero, and those of the tensor before them are their opposites."""
-    ours, theirs = _known(factors, producer)
-    left, mean = ours + theirs, abs(ours.mean())
-    by_channel = ours.std() > _LEAST_SPREAD and left.std() < _REMAINDER * ours.std()
-    return bool(by_channel or (mean > _LEAST_MEAN and np.sqrt(np.mean(left**2)) < _REMAINDER**2 * mean))
-
-
 def relation(pair: Pair, norms: Sequence[Pair], producers: Sequence[Floats]) -> Relation | None:
     """Return how a served matrix differs from the trained one, or None if training explains it.
 
@@ -66,22 +59,39 @@ def relation(pair: Pair, norms: Sequence[Pair], producers: Sequence[Floats]) -> 
     that may come before it.
     """
     cosines = _known(_fit(pair)[0])[0]
-    if abs(cosines.mean()) < _UNRELATED:
+    if (likeness := abs(cosines.mean())) < _UNRELATED:
         fitting = (each for each in norms if len(each.trained) == pair.trained.shape[1])
         folded = (Pair(pair.trained * each.trained, pair.served * each.served) for each in fitting)
-        return "rotated" if any(_keeps_angles(each) for each in (pair, *folded)) else "unrelated"
+        keeps_angles = any(_angle_agreement(each) > _SAME_ANGLES + likeness for each in (pair, *folded))
+        return "rotated" if keeps_angles else "unrelated"
     factors = log_factors(pair)
     noise = np.sqrt(abs(1 - np.median(cosines) ** 2))
     is_rescaled = _known(factors).std() > 2 * max(_LEAST_SPREAD, noise)
     # Where heads share their values, only the first head's channels line up with those of the producer.
     parts = (factors, factors[:FEWEST], factors[: 2 * FEWEST]) if is_rescaled else (factors,)
-    if any(_is_cancelled(part, each) for part in parts for each in producers):
+    by_channel = any(_cancel_by_channel(part, each) for part in parts for each in producers)
+    if by_channel or any(_cancel_overall(factors, each) for each in norms):
         return "smoothed"
     return "rescaled" if is_rescaled else None
 
 
-def _keeps_angles(pair: Pair) -> bool:
-    return bool(np.corrcoef(_angles(pair.trained), _angles(pair.served))[0, 1] > _SAME_ANGLES)
+def _cancel_by_channel(factors: Floats, producer: Floats) -> bool:
+    """Return whether two tensors' `log_factors` vary, and in opposite ways."""
+    ours, theirs = _known(factors, producer)
+    spread, noise = min(ours.std(), theirs.std()), (ours + theirs).std()
+    # Noise raises the bar, so that drift does not turn factors that passed at a run's start into a refusal.
+    return bool(spread > _LEAST_SPREAD + noise / 2 and noise < _REMAINDER * spread)
+
+
+def _cancel_overall(factors: Floats, norm: Pair) -> bool:
+    """Return whether a matrix has grown or shrunk by a large factor, and a norm by its reciprocal."""
+    ours, theirs = _known(factors, log_factors(norm))
+    mean = abs(ours.mean())
+    return bool(mean > _LEAST_MEAN and np.median(abs(ours + theirs)) < _REMAINDER / 2 * mean)
+
+
+def _angle_agreement(pair: Pair) -> float:
+    return float(np.corrcoef(_angles(pair.trained), _angles(pair.served))[0, 1])
 
 
 def _fit(pair: Pair) -> tuple[Floats, Floats]:
