@@ -9,8 +9,9 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("compressed_tensors")
 
 # ruff: noqa: E402
-from quantized_checkpoints import read_dequantized, write_quantized
+from quantized_checkpoints import read_dequantized, read_tensors, write_like, write_quantized
 from safetensors.torch import save_file
+from support.pretend_cuda import pretend_cuda
 from support.rank_threads import Job, dtensor, export_of, shard
 
 from patchswarm import BadTensorError
@@ -196,3 +197,22 @@ def test_the_sample_is_joined_from_stages_shards_and_conversions(served):
 def test_a_draft_layer_that_another_rank_trains_needs_no_common_basis(served):
     weights = new_weights()
     assert check_ranks(served(rotate_hidden(weights), "mtp"), [export_of(weights), export_of(COPIED["mtp"][1])]) == []
+
+
+def test_weights_on_a_device_are_sampled(served):
+    folder = served(rotate_heads(weights := new_weights()))
+    with pretend_cuda(), pytest.raises(BadTensorError, match="was rotated"):
+        check(folder, {name: each.cuda() for name, each in weights.items()})
+
+
+def test_a_stack_is_judged_by_its_first_expert(served, tmp_path):
+    name, stack = "model.layers.1.experts.gate_up_proj", torch.randn(2, HIDDEN, 96)
+    folder = served({key("up_proj"): stack.mT.flatten(0, 1) @ rotation(HIDDEN)}, "mtp")
+    stored = read_tensors(folder)
+    stored[f"{name}_blocks"] = stored.pop(key("up_proj") + "_packed").view(2, 96, -1, 16)
+    stored[f"{name}_scales"] = stored.pop(key("up_proj") + "_scale").view(2, 96, -1)
+    save_file(stored, folder / "model.safetensors")
+    with pytest.raises(BadTensorError, match="was rotated"):
+        check_ranks(folder, [export_of({name: shard(stack, experts)}) for experts in ((1, 2), (0, 1))])
+    with pytest.raises(BadTensorError, match="was rotated"):
+        write_like(saved({name: stack}, tmp_path / "trained"), tmp_path / "version", folder)
