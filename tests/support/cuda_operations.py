@@ -58,7 +58,7 @@ _KERNELS = [
     ),
     (INTEGERS | {torch.bool}, "and bitwise_and bitwise_not bitwise_or bitwise_xor invert or xor"),
     (INTEGERS, "bitwise_left_shift bitwise_right_shift lshift rshift"),
-    (FLOATS, "allclose bmm dot exp exp2 frexp linear log2 matmul mean mm reciprocal"),
+    (FLOATS, "allclose bmm copysign dot exp exp2 frexp linear log2 matmul mean mm reciprocal"),
     (FLOATS, "normal rand rand_like randn randn_like"),
 ]
 _DTYPES = {name: dtypes for dtypes, names in _KERNELS for name in _names(names)}

@@ -149,10 +149,10 @@ class Quantizer:
                 continue
             low, high = as_torch(part).aminmax()
             peak = float(torch.maximum(-low, high).to(self._dtype(name)))
-            if not math.isfinite(peak):
+            is_fp8 = self.weights[name].scales is None
+            if is_fp8 and not math.isfinite(peak):  # in NVFP4, `factors` refuses it
                 raise BadTensorError(f"tensor {name!r} has NaN or infinite values", remedy=_DIVERGED)
-            if peak:
-                is_fp8 = self.weights[name].scales is None
+            if 0 < peak < math.inf:
                 needed = max(peak / ROUNDS_TO_LARGEST, _SMALLEST_FP8_SCALE) if is_fp8 else peak / _NVFP4_LIMIT
                 exponent = math.ceil(math.log2(needed * scale.value if scale.divides else needed / scale.value))
                 exponents[scale.family] = max(exponent, int(exponents[scale.family]))

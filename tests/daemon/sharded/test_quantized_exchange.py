@@ -62,7 +62,7 @@ def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, 
     assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
 
 
-@pytest.mark.parametrize("name", ["mxfp8", "nvfp4", "mxfp4", "int4"])
+@pytest.mark.parametrize("name", ["fp8", "mxfp8", "nvfp4", "mxfp4", "int4"])
 def test_shards_on_a_device_are_quantized_there(whole, served, name):
     reference = served(name)
     with pretend_cuda():
