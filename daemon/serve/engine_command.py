@@ -27,7 +27,7 @@ from .engine_support import Support, find_support
 from .placement import Placement, is_on
 from .processes import child_environment
 
-_log = structlog.get_logger()
+_log: Final = structlog.get_logger(__name__)
 
 HOST: Final = "127.0.0.1"
 

@@ -17,7 +17,7 @@ from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
 
 from ..placement.module_state import held_tensors
-from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like
+from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like, replaced
 from ..placement.tracing import extent, storage_id, tensor_format
 from .releases import reloads_directly
 
@@ -52,12 +52,18 @@ class VllmRepacker(Repacker):
         vars(module).pop("_already_called_process_weights_after_loading", None)
         if _packs_once(method):
             method.moe_kernel = None
+        elif hasattr(method, "_maybe_pad_weight"):
+            with replaced(method, "moe_kernel", None):  # ROCm pads the rows of experts only before it has a kernel
+                for weight in map(module.get_parameter, ("w13_weight", "w2_weight")):
+                    weight.data = method._maybe_pad_weight(weight.data)  # noqa: SLF001
         method.process_weights_after_loading(module)
 
 
 @contextlib.contextmanager
 def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
     """Apply the corrections to the reload inside the block."""
+    for tensor in (*model.parameters(), *model.buffers()):  # after a partial reload, a direct one would skip biases
+        _unwrapped(tensor)
     with contextlib.ExitStack() as undo:
         for log in (layerwise.logger, inplace.logger):
             log.addFilter(_is_worth_logging)
@@ -73,7 +79,7 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
 
 
 def _unwrapped(parameter: Any) -> Any:
-    """Remove the wrapper that a layerwise reload leaves on a recorded parameter. It ignores all later loads."""
+    """Remove the wrapper that a layerwise reload leaves on a parameter. It ignores all later loads."""
     while _is_wrapped(parameter):
         parameter.weight_loader = parameter.weight_loader.__wrapped__
     return parameter
