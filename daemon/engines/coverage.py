@@ -172,7 +172,7 @@ def _gaps(
     siblings = {(_EXPERT.sub("*", name), each.shape) for name, each in tensors.items() if each.traced}
     kinds = {(_ANY_NUMBER.sub("*", name), shape) for name, shape in siblings}
     decoder, unfed = _decoder(tensors, traced_layers, layers), set(map(_block, missing))
-    with_experts = {_layer(name) for name, _ in siblings if "experts." in name and "shared" not in name}
+    with_experts = {_layer(name) for name, _ in siblings if "experts." in name and not re.search("shared|scale", name)}
     untraced = [name for name, each in tensors.items() if each.share and not each.traced]
     unfed -= set(map(_block, untraced))  # those may fill it, together with a tensor that the loader has put aside
     no_experts = {_layer(name)[1] for name in missing if ".experts." in name}

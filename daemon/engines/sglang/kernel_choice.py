@@ -5,7 +5,16 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
-from ..placement.choice import REQUANTIZES, Choice, announce, has_unrounded_scales, other_kernels, wants_rounded_scales
+from ..placement.choice import (
+    REQUANTIZES,
+    Choice,
+    announce,
+    has_unrounded_scales,
+    other_kernels,
+    scheme_of,
+    wants_rounded_scales,
+)
+from .releases import drops_packed_experts
 
 _DEEP_GEMM: Final = "SGLANG_ENABLE_JIT_DEEPGEMM"
 _OPTIONS: Final = {
@@ -25,12 +34,28 @@ def is_updatable() -> bool:
 
 
 def choose(model_config: Any) -> list[Choice]:
-    """Change SGLang's defaults in this process, before it builds a model. Return and log what has changed.
+    """Change SGLang's defaults in this process, before it builds a model. Return and log what has changed."""
+    return announce(_fp8_linears(model_config) + _mxfp4_experts(model_config)) if model_config.quantization else []
 
-    Experts are left alone: they default to DeepGEMM only with all-to-all backends that need it.
-    """
-    if not model_config.quantization:
+
+def _mxfp4_experts(model_config: Any) -> list[Choice]:
+    """Give Qwen3-MoE the method that SGLang uses for Granite, whose loader also keeps the names `weight_packed`."""
+    if scheme_of(model_config).get("format") != "mxfp4-pack-quantized":
         return []
+    import sglang
+    from sglang.srt.layers.moe.fused_moe_triton import FusedMoE
+    from sglang.srt.layers.moe.utils import get_moe_runner_backend
+    from sglang.srt.utils import is_cuda
+
+    is_affected = model_config.hf_config.model_type == "qwen3_moe" and drops_packed_experts(sglang.__version__)
+    if not (is_affected and is_cuda() and get_moe_runner_backend().value in {"auto", "marlin"}):
+        return []
+    FusedMoE.serves_fused_mxfp4 = property(lambda _: False, lambda *_: None)
+    return [Choice("Marlin for MXFP4 experts", "SGLang's default would leave this model's experts empty")]
+
+
+def _fp8_linears(model_config: Any) -> list[Choice]:
+    """Avoid DeepGEMM where it would requantize. Experts default to it only with all-to-all backends that need it."""
     from sglang.srt.layers import deep_gemm_wrapper
     from sglang.srt.layers.quantization import fp8_utils
     from sglang.srt.runtime_context import get_exec, get_spec
@@ -45,7 +70,7 @@ def choose(model_config: Any) -> list[Choice]:
     is_fast = fp8_utils.is_flashinfer_available() and not get_exec().deterministic.enable_deterministic_inference
     backend = "flashinfer_trtllm" if is_fast else "triton"
     fp8_utils.FP8_GEMM_RUNNER_BACKEND = fp8_utils.Fp8GemmRunnerBackend(backend)
-    return announce([Choice(f"--fp8-gemm-backend {backend}", REQUANTIZES)])
+    return [Choice(f"--fp8-gemm-backend {backend}", REQUANTIZES)]
 
 
 def refusal(model: Any) -> str:

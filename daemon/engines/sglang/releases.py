@@ -33,6 +33,11 @@ def updatable_options(release: str, given: Collection[str], environment: Mapping
     return [f"--no-{option}" for option in applies if applies[option] and option not in given]
 
 
+def drops_packed_experts(release: str) -> bool:
+    """Return whether Qwen3-MoE's loader is known to skip compressed-tensors' MXFP4 experts."""
+    return numbers(release)[:3] == (1, 0, 1)
+
+
 def setting(arguments: Any, name: str) -> object:
     """Return one of the server's arguments, or None. A model's default for the replicated Q projection counts too."""
     if name == _REPLICATED_Q.replace("-", "_"):

@@ -13,7 +13,6 @@ from ..checkpoint import MappedCheckpoint
 from ..placement.module_state import fixed_addresses
 from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like, replaced
 from ..placement.tracing import extent, tensor_format
-from ..worker import UpdateRefusedError
 from . import absorbed
 
 _RECORD: Final = "_patchswarm_as_loaded"
@@ -61,12 +60,15 @@ class SglangRepacker(Repacker):
     def reloading(
         self, idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]
     ) -> contextlib.AbstractContextManager[None]:
-        """Correct SGLang's reload, if any module needs it. Raises UpdateRefusedError if it would destroy one."""
-        if any(module not in idle and _is_converted_once(module) for module in known):
-            raise UpdateRefusedError(
-                "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
-            )
+        """Correct SGLang's reload, if any module needs it."""
         return _corrected_reload(idle, known) if idle or known else contextlib.nullcontext()
+
+
+def reload_problem(model: torch.nn.Module) -> str:
+    """Return why a reload would destroy this model, or ""."""
+    if any(map(_is_converted_once, model.modules())):
+        return "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
+    return ""
 
 
 def reading_only(names: Collection[str]) -> contextlib.AbstractContextManager[None]:
@@ -123,7 +125,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
 def _is_converted_once(module: torch.nn.Module) -> bool:
     """Return whether byte scales became those of block FP8 in FNUZ. SGLang then forgets the checkpoint's format."""
-    recorded = vars(module)[_RECORD].items()
+    recorded = vars(module).get(_RECORD, {}).items()
     casts = {(first.dtype, getattr(getattr(module, name, None), "dtype", first.dtype)) for name, first in recorded}
     return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)
 
@@ -136,7 +138,8 @@ def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[s
     old = {}
     _forget_conversion(module)
     for name, first in vars(module)[_RECORD].items():
-        held = name if hasattr(module, name) else re.sub(r"_(packed|inv)$", "", name)  # Marlin drops these suffixes
+        renamed = name, re.sub(r"_(packed|inv)$", "", name), f"{name}_interleaved"  # by Marlin and FlashInfer
+        held = next((each for each in renamed if hasattr(module, each)), name)
         if getattr(module, held, None) is None:  # post-processing has deleted it, and will do so again
             device = next(iter(serving.values())).device
             setattr(module, name, like(first, torch.ones_like(first.data, device=device)))
@@ -159,6 +162,8 @@ def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[s
             vars(parameter).update(vars(first))
             if name in EXPERT_INPUT_SCALES:
                 parameter.data.fill_(1)
+        if name.endswith("_weight_scale1"):  # for AITER, each post-processing multiplies these by the loaded scales
+            parameter.data.fill_(1)
     return old
 
 

@@ -20,7 +20,7 @@ from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
 from . import absorbed, kernel_choice, releases
-from .reload import SglangRepacker, reading_only
+from .reload import SglangRepacker, reading_only, reload_problem
 from .watchdog import extended
 
 _log = logging.getLogger(__name__)
@@ -51,7 +51,8 @@ class SglangWorker(Worker):
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(partial(releases.setting, arguments))
-        if rejection := self._updater.load_rejection("an update") or kernel_choice.refusal(self.model):
+        problem = kernel_choice.refusal(self.model) or reload_problem(self.model)
+        if rejection := self._updater.load_rejection("an update") or problem:
             self.forbidden = rejection.rstrip(".")  # it holds for full reloads too
             if draft:
                 _log.warning("patchswarm: a version with weights for the draft model will be refused: %s", rejection)

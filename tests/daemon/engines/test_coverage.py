@@ -145,6 +145,13 @@ def test_an_untied_head_and_each_experts_block_scales_are_needed():
     assert "experts.1.weight_scale_inv" in combine([Holdings(packed)]).gap
 
 
+def test_experts_of_which_only_the_scales_are_loaded_are_a_gap():
+    held = {"scale": Holding((2, 2), 4, ((0, ((1, 4),)),), traced=True), "packed": Holding((2, 32), 64)}
+    tensors = ((f"layers.0.experts.0.up.weight_{kind}", each) for kind, each in held.items())
+    packed = pack(tensors, ["layers.0.experts.w13_weight"])
+    assert combine([Holdings(packed)], 1).gap == "no rank loads 'layers.0.experts.0.up.weight_packed'"
+
+
 def test_a_tensor_that_cannot_be_traced_may_fill_an_empty_parameter_together_with_a_skipped_one():
     rules = {"attn.kv": on(), ".q.": lambda _, t: [t] * bool(t.tolist())}
     assert not combine(reports(rules, "model.layers.1.attn.qkv"), LAYERS).gap

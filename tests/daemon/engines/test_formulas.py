@@ -176,6 +176,18 @@ def test_sglang_gets_a_deleted_scale_back_for_its_reload():
     assert (scale.shape, scale.device, scale.weight_loader) == ((EXPERTS, 2), layer.weight.device, print)
 
 
+def test_sglang_gets_back_what_marlin_has_renamed_and_deleted_in_block_fp8():
+    layer = torch.nn.Module()
+    layer.quant_method, layer.weight_scale_inv = object(), torch.nn.Parameter(torch.ones(2, 2), requires_grad=False)
+    layer.register_parameter("input_scale", None)
+    reload.record_parameters(layer)
+    del layer.weight_scale_inv, layer.input_scale
+    layer.weight_scale = converted = torch.nn.Parameter(torch.ones(2, 256).bfloat16(), requires_grad=False)
+    old = reload._unpack(layer, {"weight_scale": converted.data})
+    assert {name: each.shape for name, each in layer.named_parameters()} == {"weight_scale_inv": (2, 2)}
+    assert (layer.input_scale, old["weight_scale"].data_ptr()) == (None, converted.data_ptr())
+
+
 def repacked(convert, tensors):
     engine = Engine(convert, tensors)
     weights = WeightMap(engine, tensors, engine)

@@ -17,8 +17,7 @@ from patchswarm.daemon.engines.checks.delta_check import DeltaCheck, derived_ten
 from patchswarm.daemon.engines.placement.causes import Cause
 from patchswarm.daemon.engines.placement.module_state import fingerprints
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
-from patchswarm.daemon.engines.sglang.reload import SglangRepacker, record_parameters
-from patchswarm.daemon.engines.worker import UpdateRefusedError
+from patchswarm.daemon.engines.sglang.reload import record_parameters, reload_problem
 
 
 def causes(weights):
@@ -60,12 +59,12 @@ def test_the_kernels_that_already_run_are_no_remedy():
 
 
 def test_sglang_does_not_begin_a_reload_whose_conversion_works_only_once():
-    layer, repacker = sharded_model.layer(4, 32, dtype=FP8), SglangRepacker(torch.bfloat16)
+    layer = sharded_model.layer(4, 32, dtype=FP8)
     layer.quant_method, layer.scale = object(), sharded_model.layer(4, 1, dtype=torch.uint8).weight
     record_parameters(layer)
+    assert not reload_problem(layer)
     layer.weight.data, layer.scale.data = layer.weight.data.view(torch.float8_e4m3fnuz), torch.ones(1, 1)
-    with pytest.raises(UpdateRefusedError, match="only at its start"):
-        repacker.reloading((), {layer})
+    assert "only at its start" in reload_problem(layer)
 
 
 def test_a_lack_of_memory_is_the_cause_only_while_it_lasts():
