@@ -1,66 +1,64 @@
-"""Build SGLang models with a GPU's weight layout. Only the choice of kernels is replaced, and no forward pass runs."""
+"""Build SGLang models as its scheduler does, on the GPU of `sglang_device`. No forward pass runs."""
 
 import contextlib
+import functools
 import os
-import sys
+import traceback
 from types import SimpleNamespace
 from unittest import mock
 
+import sglang
 import torch
 from sglang.srt.configs.device_config import DeviceConfig
 from sglang.srt.configs.load_config import LoadConfig
 from sglang.srt.configs.model_config import ModelConfig
+from sglang.srt.configs.model_execution import ModelRole, model_role_scope
 from sglang.srt.distributed import bootstrap
+from sglang.srt.layers.linear import LinearBase
+from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 from sglang.srt.layers.moe.token_dispatcher.deepep import DeepEPDispatcher
-from sglang.srt.layers.moe.utils import DeepEPMode, MoeRunnerBackend
-from sglang.srt.layers.quantization import fp4_utils, fp8_utils
-from sglang.srt.layers.rotary_embedding.factory import get_rope
+from sglang.srt.layers.moe.utils import DeepEPMode
+from sglang.srt.layers.quantization.fp4_utils import get_fp4_gemm_runner_backend
+from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_loader import get_model
 from sglang.srt.model_loader.loader import DefaultModelLoader
+from sglang.srt.models import registry  # noqa: F401 -- it imports every model, once for all cases
 from sglang.srt.plugins.hook_registry import HookRegistry
-from sglang.srt.runtime_context import SpawnRanks, get_flags, publish
-from sglang.srt.server_args import PortArgs, ServerArgs
+from sglang.srt.runtime_context import SpawnRanks, publish
+from sglang.srt.server_args import PortArgs, prepare_server_args
+from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
 from patchswarm.daemon.engines import sglang_plugin
+from patchswarm.daemon.engines.sglang import kernel_choice
+from patchswarm.daemon.engines.sglang.releases import UPDATABLE, updatable_options
 from patchswarm.daemon.engines.sglang.worker import SglangWorker
 
-from .gpu_libraries import AllToAll, marlin_repack, routed_tokens, to_fnuz
+from . import sglang_device, sglang_operations
+from .gpu_libraries import AllToAll, routed_tokens
+from .imitation import StartRefusedError
 
 LAYERS = "sglang.srt.layers"
-SCHEMES = "compressed_tensors.schemes.compressed_tensors"
-SHUFFLES = (
-    "block_scale_interleave", "nvfp4_block_scale_interleave", "convert_to_block_layout", "shuffle_matrix_sf_a",
-    "reorder_rows_for_gated_act_gemm", "get_w2_permute_indices_with_cache", "_maybe_get_cached_w3_w1_permute_indices",
-)  # fmt: skip
+NAMES = {
+    "aiter": "AITER", "cutlass": "CUTLASS", "deep_gemm": "DeepGEMM", "deepgemm": "DeepGEMM", "flashinfer": "FlashInfer",
+    "flashinfer_cutedsl": "FlashInfer CuteDSL", "flashinfer_cutlass": "FlashInfer CUTLASS", "hpc_ops": "HPC",
+    "flashinfer_mxfp4": "FlashInfer MXFP4", "flashinfer_trtllm": "FlashInfer TRT-LLM", "marlin": "Marlin",
+    "triton": "Triton", "unquantized": "torch",
+}  # fmt: skip
+_launch = SimpleNamespace(words=[], arguments=None)
+"""SGLang keeps its settings in globals, so a process runs one case."""
 
 
-def prepare(folder, ranks=1):
-    """Set up the process as a scheduler does, with any BF16 checkpoint."""
+def prepare(*_):
+    """Load the plugin."""
     sglang_plugin.register()
     HookRegistry.apply_hooks()
-    is_gpt_oss = "gpt_oss" in (folder / "config.json").read_text()  # its BF16 experts do not load with `ep_size`
-    attention, ep_size = ("triton", 1) if is_gpt_oss else ("torch_native", ranks)
-    arguments = ServerArgs(
-        model_path=str(folder), device="cpu", attention_backend=attention, tp_size=ranks, ep_size=ep_size
-    )
-    arguments.resolve_once()
-    publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=0, gpu_id=0))
-    bootstrap.init_parallel_runtime(
-        server_args=arguments, device="cpu", dist_port=PortArgs.init_new(arguments).nccl_port
-    )
-    bootstrap.init_layer_runtime(model_config=ModelConfig.from_server_args(arguments))
 
 
 @contextlib.contextmanager
 def one_rank():
-    """Leave out what needs the other ranks or a GPU, and fuse the indexer of sparse attention as on CUDA."""
-    with (
-        mock.patch("torch.cuda.get_device_capability", return_value=(9, 0)),
-        mock.patch(f"{LAYERS}.attention.dsa.dsa_indexer.Indexer._can_use_dsa_indexer_fusion", lambda *a: not a[-1]),
-        mock.patch("sglang.srt.distributed.bootstrap._bind_threads_if_cpu"),
-        mock.patch("sglang.srt.distributed.device_communicators.shm_broadcast.MessageQueue.create_from_process_group"),
-    ):
+    """Leave out what needs the other ranks."""
+    with mock.patch("sglang.srt.distributed.device_communicators.shm_broadcast.MessageQueue.create_from_process_group"):
         yield
 
 
@@ -76,74 +74,23 @@ def loading(weights):
 
 @contextlib.contextmanager
 def layout(case):
-    """Choose a case's kernels inside the block."""
-    patches = {
-        f"{LAYERS}.rotary_embedding.factory.get_rope_cpu": lambda *args: get_rope(*args[:8]),
-        f"{LAYERS}.quantization.fp8.cutlass_fp8_supported": lambda: True,
-        f"{LAYERS}.quantization.fp8.get_platform": lambda: mock.Mock(is_sm90=case.gpu == "h100"),
-        f"{LAYERS}.quantization.fp8._is_cpu": False,
-        "sglang.srt.models.deepseek_common.deepseek_weight_loader._is_cuda": case.gpu != "mi300",
-        f"{LAYERS}.moe.fused_moe_triton.layer._is_cpu": False,
-        f"{LAYERS}.deep_gemm_wrapper.ENABLE_JIT_DEEPGEMM": True,
-        f"{LAYERS}.deep_gemm_wrapper.DEEPGEMM_SCALE_UE8M0": case.gpu == "b200",
-        f"{LAYERS}.quantization.fp8_utils._dispatch_auto_backend": (
-            lambda **_: fp8_utils.deepgemm_w8a8_block_fp8_linear_with_fallback
-        ),
-    }
-    if case.gpu == "mi300":
-        patches[f"{LAYERS}.quantization.fp8._is_fp8_fnuz"] = True
-        patches["sglang.srt.models.deepseek_common.deepseek_weight_loader._is_fp8_fnuz"] = True
-        patches[f"{LAYERS}.quantization.fp8.cutlass_fp8_supported"] = lambda: False
-        patches[f"{LAYERS}.deep_gemm_wrapper.ENABLE_JIT_DEEPGEMM"] = False
-        patches |= {f"{LAYERS}.quantization.{each}.scaled_fp8_quant": to_fnuz for each in ("utils", "fp8")}
+    """Start engines with a case's flags and those of `serve` inside the block. Yield what the plugin chooses."""
+    os.environ.update(UPDATABLE | case.environment, SGLANG_ADMIN_API_KEY="key")
+    _launch.words = case.arguments + updatable_options(sglang.__version__, (), os.environ)
+    sglang_operations.install()
     if case.dispatcher:
-        deepep = f"{LAYERS}.moe.token_dispatcher.deepep"
-        patches[f"{deepep}.use_deepep"] = True
-        patches[f"{deepep}.DeepEPBuffer.get_deepep_buffer"] = lambda *_, **__: AllToAll()
-        patches[f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher"] = _dispatcher
-    experts = f"{SCHEMES}_wNa16_moe", f"{SCHEMES}_w4a16_mxfp4_moe", f"{SCHEMES}_w4a16_nvfp4_moe"
-    for method in ("unquant", "fp8", "modelopt_quant", "mxfp4", *experts):
-        patches[f"{LAYERS}.quantization.{method}.MoeRunner"] = _runner
-    backend, interleaved, _ = case.experts.partition("_interleaved")
-    if interleaved:
-        patches[f"{LAYERS}.quantization.unquant._is_cuda"] = True
-    with contextlib.ExitStack() as stack:
-        for target, replacement in patches.items():
-            stack.enter_context(mock.patch(target, replacement))
-        for target, replacement in ({} if case.format.startswith(("bf16", "fp8")) else _row_groups(case)).items():
-            stack.enter_context(mock.patch(target, replacement, create=True))  # SGLang imports some only on a GPU
-        stack.enter_context(mock.patch.dict(os.environ, SGLANG_OPT_FUSE_SWIGLU_INTERLEAVED=str(bool(interleaved))))
-        get_flags().moe.runner_backend = MoeRunnerBackend(backend)
-        yield
+        mock.patch(f"{LAYERS}.moe.token_dispatcher.deepep.DeepEPBuffer.get_deepep_buffer", _buffer).start()
+        mock.patch(f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher", _dispatcher).start()
+    chosen = []
+    try:
+        with mock.patch.object(kernel_choice, "announce", lambda made: chosen.extend(each.setting for each in made)):
+            yield chosen
+    finally:
+        assert not sglang_device.gaps, f"not imitated: {sglang_device.gaps}"
 
 
-def _row_groups(case):
-    is_b200 = case.gpu == "b200"
-    platform = mock.Mock(is_blackwell=is_b200, is_sm100=is_b200, is_sm90=not is_b200, is_sm120=False)
-    patches = {"compressed_tensors.compressed_tensors._is_cpu": False}
-    for module in ("fp8", "modelopt_quant", "mxfp4", "compressed_tensors.compressed_tensors"):
-        patches[f"{module}.get_platform"] = lambda: platform
-    for module in ("modelopt_quant", "mxfp4", f"{SCHEMES}_w4a4_mxint4_moe"):
-        patches |= {f"{module}.{name}": getattr(sys.modules["flashinfer"], name) for name in SHUFFLES}
-    for module in ("marlin_utils_fp4", f"{SCHEMES}_wNa16"):
-        patches[f"{module}.gptq_marlin_repack"] = marlin_repack
-    patches[f"{SCHEMES}_wNa16.WNA16_SUPPORTED_TYPES_MAP"] = {4: SimpleNamespace(size_bits=4)}
-    if case.format == "mxfp8":
-        backend = fp8_utils.Mxfp8DenseGemmBackend[case.linear.upper()]
-        patches["fp8.resolve_mxfp8_dense_gemm_backend"] = lambda: backend
-        patches |= {"fp8._is_cuda": True, "fp8.can_auto_enable_marlin_fp8": lambda: False}
-    elif case.linear:
-        patches["fp4_utils.FP4_GEMM_RUNNER_BACKEND"] = fp4_utils.Fp4GemmRunnerBackend(case.linear)
-    return {f"{LAYERS}.quantization.{name}": each for name, each in patches.items()} | {
-        f"{LAYERS}.deep_gemm_wrapper.configurer.DEEPGEMM_SCALE_UE8M0": is_b200,
-        "sglang.srt.hardware_backend.gpu.quantization.gptq_kernels.gptq_marlin_repack": (
-            lambda weight, _, *sizes: marlin_repack(weight, *sizes)
-        ),
-        f"{LAYERS}.moe.moe_runner.flashinfer_trtllm.reserve_trtllm_mxfp4_moe_workspace": _nothing,
-        "torch.Tensor.cuda": lambda tensor: tensor,
-        "torch.cuda.get_device_capability": lambda *_: (10 if is_b200 else 9, 0),
-        "torch.cuda.get_device_properties": lambda *_: SimpleNamespace(multi_processor_count=4),
-    }
+def _buffer(*_, **__):
+    return AllToAll()
 
 
 def _dispatcher(config, *_, **__):
@@ -162,21 +109,58 @@ def dispatch(model):
             module.dispatcher._low_latency_dispatcher.dispatch_a(tokens, chosen)
 
 
-def _runner(backend, config):
-    return SimpleNamespace(runner_backend=backend, config=config)
+def kernels(model):
+    """Return the kernels of the linear layers and of the experts."""
+    modules = list(model.modules())
+    linear = {_linear_kernel(each) for each in modules if isinstance(each, LinearBase)}
+    experts = {_expert_kernel(_method(each)) for each in modules if isinstance(each, FusedMoE)}
+    found = {"linear": linear - {"unquantized"} or linear, "experts": experts}
+    return {kind: sorted(NAMES.get(each, each) for each in names) for kind, names in found.items()}
+
+
+def _method(module):
+    return getattr(module, "scheme", None) or module.quant_method
+
+
+def _expert_kernel(method):
+    return (getattr(method, "_aiter_runner", None) or method.runner).runner_backend.value
+
+
+def _linear_kernel(module):
+    """SGLang has no common record of this choice. A method that is not known here shows its class."""
+    method = _method(module)
+    name = type(method).__name__
+    if hasattr(module, "workspace") or hasattr(method, "workspace"):
+        return "marlin"
+    if backend := getattr(method, "mxfp8_dense_backend", None):
+        return backend.name.lower()
+    if getattr(method, "block_quant", False):
+        return method.w8a8_block_fp8_linear.__name__.partition("_")[0]
+    if "Fp4" in name:
+        return get_fp4_gemm_runner_backend().value
+    if "Fp8" in name:  # `apply_fp8_linear` chooses by the scales
+        if module.weight_scale.numel() > 1:
+            return "aiter" if torch.version.hip else "cutlass"
+        return "flashinfer" if getattr(method, "enable_flashinfer_bmm", False) else "torch"
+    return "unquantized" if name == "UnquantizedLinearMethod" else name
 
 
 def start(folder, ranks=1):
     """Load a checkpoint, and return the plugin's worker for it."""
-    config = ModelConfig(str(folder))
+    scope = functools.partial(model_role_scope, ModelRole.TARGET)
     empty = torch.zeros if ranks == 1 else torch.empty  # tests compare two loads, including their workspaces
-    with mock.patch("torch.empty", empty):
-        model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
-    arguments = SimpleNamespace(load_format="auto", model_path=str(folder))
+    with _refusals():
+        _launch.arguments = _launch.arguments or _start_scheduler(folder, ranks)
+        config = ModelConfig.from_server_args(_launch.arguments, model_path=str(folder))
+        with mock.patch("torch.empty", empty), scope():
+            model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
+    backends = {name: getattr(_launch.arguments, name) for name in dir(_launch.arguments) if name.endswith("_backend")}
+    arguments = SimpleNamespace(load_format="auto", model_path=str(folder), **backends)
     runner = SimpleNamespace(model=model, model_config=config, server_args=arguments, load_config=LoadConfig())
     runner.weight_updater = WeightUpdater(
         tp_rank=0, device="cpu", gpu_id=0, model_config=config, custom_weight_loaders={}, get_model=lambda: model,
         update_model_fields=_nothing, recapture_cuda_graph=_nothing, get_model_runner=lambda: runner,
+        weight_scope=scope,
     )  # fmt: skip
     scheduler = SimpleNamespace(wait_for_launched_forward=_nothing)
     return SglangWorker(
@@ -184,6 +168,40 @@ def start(folder, ranks=1):
             tp_worker=SimpleNamespace(model_runner=runner), scheduler=scheduler, draft_worker=None, offload_tags=set()
         )
     )
+
+
+def _start_scheduler(folder, ranks):
+    """Resolve the command line for this model and GPU, and run the scheduler's steps before it loads the model."""
+    is_gpt_oss = "gpt_oss" in (folder / "config.json").read_text()  # its BF16 experts do not load with `ep_size`
+    sizes = [f"--tp-size={ranks}", f"--ep-size={1 if is_gpt_oss else ranks}"]
+    arguments = prepare_server_args([f"--model-path={folder}", "--log-level=error", *sizes, *_launch.words])
+    arguments.resolve_once()
+    publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=0, gpu_id=0))
+    with (
+        mock.patch("sglang.srt.distributed.parallel_state.is_cuda_alike", _nothing),
+        mock.patch.multiple(bootstrap, _bind_threads_if_cpu=_nothing, _resolve_backend=lambda **_: "gloo"),
+    ):
+        port = PortArgs.init_new(arguments).nccl_port
+        bootstrap.init_parallel_runtime(server_args=arguments, device="cpu", dist_port=port)
+    scheduler = Scheduler.__new__(Scheduler)
+    scheduler.server_args, scheduler.spec_algorithm = arguments, SpeculativeAlgorithm.NONE
+    scheduler.model_config = ModelConfig.from_server_args(arguments)
+    bootstrap.init_layer_runtime(model_config=scheduler.model_config)
+    scheduler.init_moe_gemm_config()
+    scheduler.init_model_execution_configs()
+    return arguments
+
+
+@contextlib.contextmanager
+def _refusals():
+    """Report an exception of SGLang's own code as a refusal. The case must expect its text."""
+    try:
+        yield
+    except Exception as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        if not frame.filename.startswith(sglang.__path__[0]):
+            raise
+        raise StartRefusedError(f"SGLang: {str(error) or frame.line}") from error
 
 
 def _nothing(*_, **__):
