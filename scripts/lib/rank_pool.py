@@ -40,10 +40,11 @@ class RankPool:
     """One rank per entry of `homes`, which names its daemon. Leaving the context kills the ranks.
 
     A function's first argument is a namespace that lasts as long as its rank, with `rank` and `world` set.
+    With `fork`, the ranks are copies of this process, which must have no threads yet. That saves the imports.
     """
 
-    def __init__(self, homes: Sequence[Path], preload: Sequence[str] = PRELOAD) -> None:
-        context = multiprocessing.get_context("forkserver")
+    def __init__(self, homes: Sequence[Path], preload: Sequence[str] = PRELOAD, *, fork: bool = False) -> None:
+        context = multiprocessing.get_context("fork") if fork else multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(list(preload))
         self._folder = tempfile.TemporaryDirectory()
         self._pipes = []

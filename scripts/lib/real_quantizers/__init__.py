@@ -1,0 +1,1 @@
+"""Small checkpoints that llmcompressor and ModelOpt write, for scripts/test_quantizers."""
