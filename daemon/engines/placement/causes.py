@@ -71,16 +71,6 @@ def is_tensor_scale(name: str, stored: Format) -> bool:
     return "scale" in name and (prod(stored[1]) == 1 or bool(_GLOBAL_SCALE.search(name)))
 
 
-def runs_triton(module: torch.nn.Module) -> bool:
-    """Return whether a module's method names Triton. No other kernel is closer to the stored layout."""
-    members = getattr(getattr(module, "quant_method", None), "__dict__", {})
-    choices = *members.values(), getattr(members.get("runner"), "runner_backend", None)
-    return any(
-        each.name == "TRITON" if isinstance(each, enum.Enum) else type(each).__name__.startswith("Triton")
-        for each in choices
-    )
-
-
 def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
     """Return whether the engine holds a quantized matrix although it has loaded none."""
     return any(each.dim() > 1 and is_narrow(each.dtype) for each in held) and not any(

@@ -24,7 +24,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format, formats_of
 from ..plugin_protocol import ReloadCause
 from ..slices import breathe
-from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes, runs_triton
+from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quantizes
 from .formula import Derivation
 from .gains import Gain, field_with
 from .module_state import held_tensors
@@ -605,8 +605,6 @@ class Layout:
         parameters = self._as_loaded.get(module) or _own(self._modules[module])
         if not (self._is_quantized(module) or any(each.dim() > 2 for each in parameters.values())):
             default = Cause.CONVERTED  # the engines' options choose kernels only for experts and quantized layers
-        elif probed and runs_triton(self._modules[module]):
-            default = Cause.CONVERTED
         differs = module in found.differing or module in self._requantized
         if probed and differs:
             return loaded, of_post_processing(loaded, loaded, default)

@@ -43,7 +43,7 @@ def refusal(model: Any, *, layerwise: bool) -> str:
     """Return why a model's Humming layers cannot be reloaded, or "". `layerwise` says if that mode is available."""
     methods = {type(getattr(each, "quant_method", None)).__name__ for each in model.modules()}
     if methods & {"HummingLinearMethod", "HummingMoEMethod"}:
-        return "with --quantization humming, vLLM converts the weights only at its start; leave that option out"
+        return "vLLM converts these weights for Humming only at its start; leave out --quantization humming"
     if not layerwise and variants(model):
         return "vLLM's direct reload fails on Humming's kernels; leave out VLLM_RELOAD_MODE=direct"
     return ""
