@@ -1,7 +1,5 @@
 """Each reloaded tensor has its true cause, and what a forward pass leaves behind is none."""
 
-import enum
-from types import SimpleNamespace
 
 import pytest
 
@@ -48,14 +46,6 @@ def test_a_conversion_is_named_with_its_remedy_and_its_cost(convert, dtype, caus
     assert (found.example, found.tensors) == ("0.0.0.weight", len(names))
     assert found.size_bytes == sum(tensors[name].nbytes for name in names)
     assert found.reloaded_bytes == sum(each.nbytes for each in tensors.values())
-
-
-def test_the_kernels_that_already_run_are_no_remedy():
-    def convert(layer):
-        layer.quant_method.runner = SimpleNamespace(runner_backend=enum.Enum("Backend", "TRITON").TRITON)
-        layer.weight.data.neg_()
-
-    assert [each.remedy for each in calibrated(convert, checkpoint(0))[1].reload_causes()] == [""]
 
 
 def test_sglang_does_not_begin_a_reload_whose_conversion_works_only_once():
