@@ -45,6 +45,8 @@ _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
 _SIGNED_NIBBLES: Final = bytes(each ^ 0x88 for each in range(256))
 """TRT-LLM's kernels take INT4 in two's complement, and checkpoints offset it by 8."""
+_BIASED: Final = {torch.bfloat16: 120, torch.float16: 8}
+"""Marlin widens FP8 without changing its exponent, so its scales make up for the difference of the two biases."""
 _NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
 """torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
 
@@ -451,6 +453,7 @@ class _Markers:
             return [fnuz]
         kept = [target, self._dtype] if _is_wide(target) else [self._dtype]
         recoded = [UNSIGNED_E5M3] if self._dtype == UNSIGNED_E5M3.dtype else []
+        recoded += [Field(target, 0, 16, exponent=_BIASED[target])] if target in _BIASED else []
         return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT, fnuz, *recoded]
 
     def _moves(

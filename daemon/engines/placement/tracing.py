@@ -59,11 +59,13 @@ class Field(NamedTuple):
     """What the kernel stores for each of the 256 values of a byte, if it recodes them. Nor is that read back."""
     floor: float = 0
     """If it is not 0, smaller values are raised to this one. FlashInfer's kernels give NaN for tiny scales."""
+    exponent: int = 0
+    """The values are multiplied by this power of two."""
 
     @property
     def recodes(self) -> bool:
         """Whether `cast` does more than change the dtype."""
-        return bool(self.fnuz or self.table or self.floor)
+        return bool(self.fnuz or self.table or self.floor or self.exponent)
 
     def cast(self, values: torch.Tensor) -> torch.Tensor:
         """Return the elements, in `dtype`, from which the field takes its bits. The values are on the host."""
@@ -71,6 +73,8 @@ class Field(NamedTuple):
         if self.table:
             recoded = np.frombuffer(self.table, np.uint8).take(values.view(torch.uint8).numpy())
             return torch.from_numpy(recoded).view(self.dtype)
+        if self.exponent:
+            return values * 2.0**self.exponent
         if not self.fnuz:
             return values.clamp(self.floor) if self.floor else values
         if self.dtype == torch.float8_e4m3fn:

@@ -105,6 +105,11 @@ def unsigned_e5m3(weight):
     return ((weight.half() * 128).view(torch.int16) << 1).view(FP8)[..., 1::2].contiguous()
 
 
+def add_bias(layer):
+    """As Marlin stores the scales of FP8."""
+    layer.scale.data = layer.scale.data.bfloat16().repeat_interleave(4, 1) * 2.0**120
+
+
 def keep_both(layer):
     layer.extra = layer.scale.data.mT.contiguous()
 
@@ -139,6 +144,7 @@ MOVES = {
     "fnuz": (FP8, to_fnuz),
     "second copy": (FP8, keep_both),
     "renamed and widened": (torch.bfloat16, rename),
+    "scales with a bias": (FP8, add_bias),
 }
 
 
