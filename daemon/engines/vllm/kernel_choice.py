@@ -112,7 +112,7 @@ def _prefer_marlin(config: Any) -> Iterator[Choice]:
     if not linear:
         # It leads the kernels for weight-only FP8 on every GPU. The variable also gives compiled graphs another key.
         _disable("HummingFp8")
-    scope = " for experts" if linear else " for dense layers" if _own_experts(config) else ""
+    scope = " where no option decides" if _own_linear(config) or _own_experts(config) else ""
     yield Choice(f"Marlin before Humming{scope}", humming.UNSUITED)
 
 
