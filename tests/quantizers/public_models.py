@@ -67,7 +67,7 @@ def write(name, folder):
     has_images = "vision_config" in public.settings
     auto = transformers.AutoModelForImageTextToText if has_images else transformers.AutoModelForCausalLM
     auto.from_config(config, dtype=torch.bfloat16).save_pretrained(folder / "plain")
-    plain = read_tensors(folder / "plain")
+    plain = read_saved(folder / "plain")
     plain |= _draft(public.draft, plain)
     save_file(plain, folder / "plain" / "model.safetensors", {"format": "pt"})
 
@@ -81,6 +81,11 @@ def write(name, folder):
     settings = json.loads((folder / "plain" / "config.json").read_text())
     (settings["text_config"] if public.kind == "kimi_k25" else settings)["quantization_config"] = SCHEMES[public.format]
     (folder / "served" / "config.json").write_text(json.dumps(settings))
+
+
+def read_saved(folder):
+    """Read what transformers has saved, under the public names. It calls Kimi's text layers `blocks`."""
+    return {name.replace(".model.blocks.", ".model.layers."): each for name, each in read_tensors(folder).items()}
 
 
 def unstacked(tensors):

@@ -82,7 +82,7 @@ def saved(model, folder):
     model.save_pretrained(folder)
     if model.config.model_type == "deepseek_v4":
         return {name: each.clone() for name, each in v4.public_tensors(model).items()}
-    return public_models.unstacked(read_tensors(folder))
+    return public_models.unstacked(public_models.read_saved(folder))
 
 
 def train(model):
@@ -143,7 +143,8 @@ def test_each_way_gives_the_trainer_s_weights_in_the_served_format(trainer, case
     for each in model.parameters():
         each.data += 1e-6 * torch.randn_like(each)
     changed = changed_bytes(before, trainer.read(trainer.publish("blocking", model, None, served))[0])
-    assert 0 < sum(changed.values()) < 0.01 * model.num_parameters()
+    quantized = sum(count for name, count in changed.items() if name.startswith(tuple(errors)))
+    assert 0 < quantized < 0.01 * sum(exact[name].numel() for name in errors)
 
 
 @cases(*recipes.SUPPORTED, *PUBLIC, *recipes.REPLACEABLE, *recipes.TRANSFORMED)
