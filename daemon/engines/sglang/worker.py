@@ -39,7 +39,8 @@ class SglangWorker(Worker):
         self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
         self.repacker = SglangRepacker(runner.model_config.dtype)
-        self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(arguments, runner.model_config)
+        with contextlib.suppress(AttributeError, TypeError):  # another release then gets no advice on options
+            self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(arguments, runner.model_config)
         self._manager = manager
         self.moved = False
         """Whether a tensor has changed its address since the CUDA graphs were captured."""

@@ -36,7 +36,7 @@ class VllmWorker(Worker):
         self._drafts = Drafts(self, _find_drafts(worker) if model is None else ())
         self._worker = worker
         self.repacker = VllmRepacker()
-        with contextlib.suppress(AttributeError):  # another release of vLLM then gets no advice on options
+        with contextlib.suppress(AttributeError, TypeError):  # another release then gets no advice on options
             self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(config)
         self._humming = humming.variants(self.model)
         self.kv_addresses = addresses_of(worker)
