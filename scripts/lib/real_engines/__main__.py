@@ -9,7 +9,7 @@ import sys
 import pytest
 from local_fleet import termination_as_exit
 
-from .install import VERSIONS, InstallError, device, flashinfer_sources, install
+from .install import VERSIONS, InstallError, device, install, library_sources
 from .launch import ROOT, isolate
 
 
@@ -28,7 +28,7 @@ def main() -> int:
         for engine in engines:
             install(engine)
         if device() == "cpu" and not options.short:
-            flashinfer_sources()
+            library_sources()
     except InstallError as error:
         sys.exit(f"error: {error}")
     isolate()

@@ -104,6 +104,11 @@ def humming_sources() -> Path:
     return wheel_sources("humming-kernels", HUMMING)
 
 
+def library_sources() -> dict[str, str | list[str]]:
+    """Return where the libraries of an imitated GPU are, as the plans of tests/engines/layouts name them."""
+    return {"flashinfer": list(map(str, flashinfer_sources())), "humming": str(humming_sources())}
+
+
 def wheel_sources(package: str, release: str) -> Path:
     """Return a folder with the Python files of a wheel, downloading it if necessary."""
     folder = _cache() / "sources" / f"{package}-{release}"

@@ -7,7 +7,6 @@ Usage: `python -m layouts.full_size PLAN`.
 """
 
 import contextlib
-import importlib
 import json
 import mmap
 import re
@@ -31,8 +30,8 @@ from patchswarm.daemon.engines.placement import kernels, layout
 from patchswarm.daemon.engines.placement.module_state import held_tensors
 from patchswarm.daemon.engines.placement.tracing import model_tensors, pattern, storage_id
 
-from . import gpu_libraries
 from .cases import Case
+from .update import import_engine
 
 _LAYER = re.compile(r"(?<=layers\.)\d+")
 _OTHER_EXPERT = re.compile(r"experts\.[1-9]")
@@ -149,7 +148,7 @@ def shares(worker, tensors):
 
 
 def main(plan):
-    engine = importlib.import_module(f"{__package__}.in_{plan['part']}")
+    engine = import_engine(plan["part"], "h100", plan)
     settings, tensors, ranks = plan["settings"], plan["tensors"], plan["ranks"]
     dense = settings.get("first_k_dense_replace", 0)
 
@@ -157,11 +156,9 @@ def main(plan):
         return _LAYER.sub(lambda number: str(int(int(number[0]) >= dense) if dense else int(number[0]) % 2), name)
 
     checkpoint = Repeating(tensors, ranks, counterpart)
-    experts = {"vllm": "FLASHINFER_CUTLASS", "sglang": "triton"}[plan["part"]]
-    case = Case(plan["part"], "fp8_rounded" if "quantization_config" in settings else "bf16", experts)
+    case = Case(plan["part"], "fp8_rounded" if "quantization_config" in settings else "bf16")
     with first_of(ranks), engine.one_rank():
         engine.prepare(Path(plan["short"]), ranks)
-        gpu_libraries.install(plan["flashinfer"])
         with engine.layout(case):
             names = {counterpart(name): name for name in checkpoint}
             with engine.loading((name, checkpoint[each]) for name, each in names.items()):

@@ -1,13 +1,16 @@
 """Update a model in each layout through the plugin's commands. This runs in the engine's environment.
 
-Usage: `python -m layouts.update PLAN`, where test_layouts.py writes PLAN. The results go to a file beside it.
+Usage: `python -m layouts.update PLAN`, where test_layouts.py writes PLAN. A process imitates one GPU.
 """
 
+import gc
 import importlib
 import json
 import logging
+import os
 import re
 import sys
+import tempfile
 import time
 import traceback
 from pathlib import Path
@@ -21,9 +24,10 @@ from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.engines import plugin_protocol as commands
 from patchswarm.daemon.engines.checkpoint import MappedCheckpoint
 from patchswarm.daemon.engines.placement import probe
+from patchswarm.daemon.engines.placement.kernels import warm_up
 from patchswarm.daemon.engines.placement.module_state import addresses, held_tensors
 
-from . import gpu_libraries
+from . import imitation, rescaling
 from .cases import Case
 
 
@@ -35,11 +39,17 @@ def run(engine, case, folder, stream, socket):
     """
     paths = {version: folder / str(version) for version in (1, 2, 3)}
     worker = engine.start(paths[3])
+    if refusal := worker.refusal or worker.forbidden:
+        raise imitation.StartRefusedError(f"serve: {refusal}")
+    kernels = engine.kernels(worker.model)
     other = engine.start(paths[2])
     assert other.identity == worker.identity != "", "a start on another folder would repeat the delta check"
-    fresh = {2: _contents(other.model), 3: _contents(worker.model)}
+    fresh = {2: _contents(other.model, case), 3: _contents(worker.model, case)}
     before, size = addresses(worker.model), _size(paths[1], None)
-    result = {"reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
+    result = {"kernels": kernels, "reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
+
+    if "ceil" in case.format:
+        result["rescaled_without_plugin"], result["differing"] = rescaling.differences(engine, other.model, paths[2])
 
     def generate():
         if case.dispatcher:
@@ -55,7 +65,7 @@ def run(engine, case, folder, stream, socket):
 
     with mock.patch.object(probe._Probe, "run", side_effect=torch.OutOfMemoryError):
         call(commands.Reload(str(paths[3])), other)
-    held = _contents(other.model)
+    held = _contents(other.model, case)
     result["differing"] += ["unprobed " + ".".join(key) for key in fresh[3] if held.get(key) != fresh[3][key]]
 
     for end, check, relative in [(2, False, False), (3, False, False), (2, True, False), (3, False, True)]:
@@ -80,10 +90,11 @@ def run(engine, case, folder, stream, socket):
                 result["mismatched"] += [*reply.mismatched, *(each.label for each in reply.buckets)]
         elif not check:
             result["reloaded"].append(sum(_size(*each.args) for each in reload.call_args_list) / size)
-        held, verified = _contents(worker.model), call(commands.Verify(str(paths[end])))
+        held, verified = _contents(worker.model, case), call(commands.Verify(str(paths[end])))
         result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
         result["mismatched"] += verified.mismatched
         result |= {"unchecked": verified.repacked, "scales_changed": any("scale" in name for name in delta)}
+    result["patched"] = 1 - max(result["reloaded"])
     result["keeps_tokens"] = _has_tokens(worker.model)
     result["causes"] = [f"{each.example} {each.cause} {each.remedy}" for each in worker._map.reload_causes()]
     result["fnuz"] = any(each.dtype == torch.float8_e4m3fnuz for each in worker.model.parameters())
@@ -101,31 +112,59 @@ def _size(path, names):
     return sum(checkpoint[name].nbytes for name in (checkpoint if names is None else names))
 
 
-def _contents(model):
-    """Every tensor that a module or its kernels hold."""
+def _contents(model, case):
+    """Every tensor that a module or its kernels hold, apart from a dispatcher's tokens."""
     return {
         key: (tensor.dtype, tensor.shape, tensor.data.contiguous().view(-1).view(torch.uint8).numpy().tobytes())
-        for key, tensor in held_tensors(model, 5).items()
-        if not key.attribute.endswith("_input_global_scale")  # no test checkpoint fills these in vLLM's experts
+        for key, tensor in held_tensors(model, 5 if case.dispatcher else 8).items()
+        if not (case.format == "nvfp4_compressed" and key.attribute.endswith("_input_global_scale"))  # never filled
     }
 
 
-def main(file):
-    plan, results = json.loads(file.read_text()), {}
-    engine = importlib.import_module(f"{__package__}.in_{plan['engine']}")
+def outcome(engine, case, plan):
+    """Return the result of `run`, or why the start was `refused`, or an `error`. Add what was chosen and imitated."""
+    log, chosen = logging.getLogger("patchswarm.daemon.engines.placement.layout"), None
+    imitation.called.clear()
+    try:
+        with engine.layout(case) as chosen, mock.patch.object(log, "warning") as warning:
+            result = run(engine, case, Path(plan["checkpoints"], case.stream), case.stream, plan["socket"])
+        result["warnings"] = [each.args[0] % each.args[1:] for each in warning.call_args_list]
+    except imitation.StartRefusedError as error:
+        result = {"refused": str(error)}
+    except Exception:
+        result = {"error": traceback.format_exc()}
+    return result | {"chosen": sorted(set(chosen or ())), "imitated": sorted(imitation.called)}
+
+
+def _forked(function, *arguments):
+    """Call a function in a child process, because engines keep their options and choices in global state."""
+    with tempfile.TemporaryFile("w+") as file:
+        if not (child := os.fork()):
+            try:
+                print(json.dumps(function(*arguments)), file=file, flush=True)
+            finally:
+                os._exit(0)
+        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        file.seek(0)
+        return json.loads(file.read() or "null") or {"error": f"the process left no result, with status {status}"}
+
+
+def import_engine(name, gpu, sources):
+    """Imitate a GPU and its libraries for the rest of this process, and return the module that drives the engine."""
+    importlib.import_module(f"{__package__}.{name}_device").install(gpu, sources)
+    return importlib.import_module(f"{__package__}.in_{name}")
+
+
+def main(plan):
+    engine, results = import_engine(plan["engine"], plan["gpu"], plan), {}
     engine.prepare(Path(plan["plain"]))
-    gpu_libraries.install(plan["flashinfer"])
-    for fields, stream in plan["cases"]:
-        case = Case(*fields)
-        log = logging.getLogger("patchswarm.daemon.engines.placement.layout")
-        try:
-            with engine.layout(case), mock.patch.object(log, "warning") as warning:
-                results[case.name] = run(engine, case, file.parent / stream, stream, plan["socket"])
-            results[case.name]["warnings"] = [each.args[0] % each.args[1:] for each in warning.call_args_list]
-        except Exception:
-            results[case.name] = {"error": traceback.format_exc()}
-        file.with_name("results.json").write_text(json.dumps(results))
+    warm_up()
+    logging.getLogger(probe.__name__).addFilter(lambda record: "too little free memory" not in record.getMessage())
+    gc.freeze()  # loads collect garbage, which would walk through all that was imported
+    for case in map(Case._make, plan["cases"]):
+        results[case.name] = _forked(outcome, engine, case, plan)
+        Path(plan["results"]).write_text(json.dumps(results))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(json.loads(Path(sys.argv[1]).read_text()))

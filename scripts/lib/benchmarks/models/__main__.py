@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from local_fleet import termination_as_exit
-from real_engines.install import flashinfer_sources, install
+from real_engines.install import install, library_sources
 from real_engines.launch import ROOT, engine_environment, isolate
 from targets import Target, close
 
@@ -65,7 +65,7 @@ def main() -> int:
     engines = [each for each in ENGINES if each in options.only]
     for engine in engines:
         install(engine)
-    sources = list(map(str, flashinfer_sources())) if engines else []
+    sources = library_sources() if engines else {}
     isolate()
     document: dict[str, Any] = {}
     targets: list[Target] = []
@@ -77,7 +77,7 @@ def main() -> int:
         with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-") as scratch:
             folder = Path(scratch)
             plan = {"model": name, "settings": model.settings, "ranks": model.engine_ranks, "tensors": tensors}
-            plan |= {"full": str(model.write_config(folder / "full")), "flashinfer": sources}
+            plan |= {"full": str(model.write_config(folder / "full")), **sources}
             plan["short"] = str(model.with_layers(2).write_config(folder / "short"))
             for part in (*(TRAINERS if "publish" in options.only else ()), *engines):
                 document[name][part] = figures = run(part, plan, folder)
