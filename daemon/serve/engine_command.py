@@ -20,7 +20,7 @@ import structlog
 
 from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from ..engines.refused_options import REFUSED
-from ..engines.sglang.releases import UPDATABLE, updatable_options
+from ..engines.sglang.releases import UPDATABLE, model_options, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
 from .engine_support import Support, find_support
@@ -145,8 +145,13 @@ class EngineCommand:
         return replace(self, arguments=(*options, *self.arguments, *last), variables={**self.variables, **variables})
 
     def loading(self, folder: Path) -> EngineCommand:
-        """Return the command with what the model in `folder` needs if no plugin chooses kernels. This blocks."""
-        if self.kind != "vllm" or self._support.chooses_kernels:
+        """Return the command with what the model in `folder` needs beyond the plugin's choices. This blocks."""
+        if self.kind == "sglang":
+            if options := model_options(folder, self._given, os.environ):
+                why = "SGLang's default on Blackwell needs input scales, which this model lacks"
+                _log.info("choosing the experts' kernel", flags=" ".join(options), reason=why)
+            return replace(self, arguments=(*options, *self.arguments))
+        if self._support.chooses_kernels:
             return self
         needed = needed_variables(self._support.release, folder)
         if added := {name: value for name, value in needed.items() if name not in os.environ}:

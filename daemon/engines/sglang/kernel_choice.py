@@ -86,7 +86,6 @@ def remedies(arguments: Any, model_config: Any) -> tuple[str, str]:
     """Return `Repacker.flags` and `Repacker.rounding_flags` for a server with these arguments."""
     given = {option: getattr(arguments, name, "auto") for name, option in _OPTIONS.items()}
     own = [f"{option} {value}" for option, value in given.items() if value != "auto"]
-    own += ["SGLANG_USE_AITER"] if os.environ.get("SGLANG_USE_AITER", "").lower() in {"1", "true"} else []
     flags = other_kernels(own, "--moe-runner-backend, --fp8-gemm-backend or --fp4-gemm-backend")
     if _always_rounds(model_config):
         return flags, ""

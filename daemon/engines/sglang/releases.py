@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 from ..release_range import ReleaseRange, numbers
@@ -36,6 +38,24 @@ def updatable_options(release: str, given: Collection[str], environment: Mapping
 def drops_packed_experts(release: str) -> bool:
     """Return whether Qwen3-MoE's loader is known to skip compressed-tensors' MXFP4 experts."""
     return numbers(release)[:3] == (1, 0, 1)
+
+
+def model_options(folder: Path, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
+    """Return the options without which the model in `folder` may not start. The plugin's choice comes too late.
+
+    For FP8 experts with per-tensor scales, the default on Blackwell needs input scales. Other GPUs default to Triton.
+    """
+    decided = any(name.startswith(("moe-r", "moe-a")) for name in given)  # the backends, perhaps abbreviated
+    if decided or environment.get("SGLANG_USE_AITER"):
+        return []
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # the engine reports a bad config
+        config = json.loads((folder / "config.json").read_bytes())
+        scheme = config["quantization_config"]
+        is_dynamic = (scheme["quant_method"], scheme["activation_scheme"]) == ("fp8", "dynamic")
+        has_experts = any("experts" in key for key in config.get("text_config", config))
+        if is_dynamic and has_experts and not scheme.get("weight_block_size"):
+            return ["--moe-runner-backend", "triton"]
+    return []
 
 
 def setting(arguments: Any, name: str) -> object:

@@ -111,3 +111,14 @@ def test_four_bits_reload_layerwise_if_no_plugin_chooses_kernels(tmp_path, monke
     with capture_logs() as lines:
         assert command.loading(tmp_path).declaring({}).environment().get("VLLM_RELOAD_MODE") == mode
     assert len(lines) == (mode == "layerwise")
+
+
+@pytest.mark.parametrize(
+    ("block", "own", "added"),
+    [("null", [], True), ("[128, 128]", [], False), ("null", ["--moe-a2a=deepep"], False), ("not JSON", [], False)],
+)
+def test_sglang_gets_triton_for_fp8_experts_without_input_scales(tmp_path, block, own, added):
+    scheme = f'"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": {block}'
+    (tmp_path / "config.json").write_text(f'{{"num_experts": 4, "quantization_config": {{{scheme}}}}}')
+    command = installed(tmp_path, "sglang", "1.0.1", arguments=own)
+    assert command.loading(tmp_path).arguments == ("--moe-runner-backend", "triton") * added + command.arguments
