@@ -31,7 +31,7 @@ from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
 from patchswarm.daemon.engines import sglang_plugin
 from patchswarm.daemon.engines.sglang import kernel_choice
-from patchswarm.daemon.engines.sglang.releases import UPDATABLE, updatable_options
+from patchswarm.daemon.engines.sglang.releases import UPDATABLE, model_options, updatable_options
 from patchswarm.daemon.engines.sglang.worker import SglangWorker
 
 from . import sglang_device, sglang_operations
@@ -45,7 +45,7 @@ NAMES = {
     "flashinfer_mxfp4": "FlashInfer MXFP4", "flashinfer_trtllm": "FlashInfer TRT-LLM", "marlin": "Marlin",
     "triton": "Triton", "unquantized": "torch",
 }  # fmt: skip
-_launch = SimpleNamespace(words=[], arguments=None)
+_launch = SimpleNamespace(words=[], arguments=None, chosen=[])
 """SGLang keeps its settings in globals, so a process runs one case."""
 
 
@@ -81,7 +81,7 @@ def layout(case):
     if case.dispatcher:
         mock.patch(f"{LAYERS}.moe.token_dispatcher.deepep.DeepEPBuffer.get_deepep_buffer", _buffer).start()
         mock.patch(f"{LAYERS}.moe.fused_moe_triton.layer.create_moe_dispatcher", _dispatcher).start()
-    chosen = []
+    chosen = _launch.chosen
     try:
         with mock.patch.object(kernel_choice, "announce", lambda made: chosen.extend(each.setting for each in made)):
             yield chosen
@@ -174,7 +174,9 @@ def _start_scheduler(folder, ranks):
     """Resolve the command line for this model and GPU, and run the scheduler's steps before it loads the model."""
     is_gpt_oss = "gpt_oss" in (folder / "config.json").read_text()  # its BF16 experts do not load with `ep_size`
     sizes = [f"--tp-size={ranks}", f"--ep-size={1 if is_gpt_oss else ranks}"]
-    arguments = prepare_server_args([f"--model-path={folder}", "--log-level=error", *sizes, *_launch.words])
+    if added := model_options(folder, [word.lstrip("-") for word in _launch.words], os.environ):
+        _launch.chosen.append(" ".join(added))
+    arguments = prepare_server_args([f"--model-path={folder}", "--log-level=error", *sizes, *added, *_launch.words])
     arguments.resolve_once()
     publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=0, gpu_id=0))
     with (
