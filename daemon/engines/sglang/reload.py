@@ -84,17 +84,19 @@ def reading_only(names: Collection[str]) -> contextlib.AbstractContextManager[No
 
 @contextlib.contextmanager
 def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]) -> Iterator[None]:
-    """Apply two corrections to the reload inside the block.
+    """Apply three corrections to the reload inside the block.
 
     SGLang post-processes every module after a partial reload, which interleaves rows a second time. The `idle` modules,
     which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, or into what it
     has converted for Marlin or to FNUZ, so the `known` modules get their first formats back until they are processed.
+    KV scales are processed only if the reload writes them, because each pass doubles them for FNUZ.
     """
     from sglang.srt.model_loader import loader
 
     default, every = loader.DefaultModelLoader, loader._modules_with_quant_method  # noqa: SLF001 -- no public way
     restore, postprocess = default.restore_weights_before_loading, default.postprocess_weights
     serving: dict[torch.nn.Module, dict[str, torch.Tensor]] = {}
+    kv_scales: dict[torch.nn.Module, list[tuple[torch.Tensor, torch.Tensor]]] = {}
 
     def restore_all(model: torch.nn.Module, device: torch.device) -> None:
         busy = [each for each in every(model) if each[0] not in idle]
@@ -103,10 +105,13 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
         with replaced(loader, "_modules_with_quant_method", lambda _: busy):
             restore(model, device)
         serving.update({module: _unpack(module, data[module]) for module in waiting})
+        kv_scales.update({module: _unset_kv_scales(module) for module, _ in busy if module not in kv_scales})
 
     def in_place(model: torch.nn.Module) -> Iterator[tuple[torch.nn.Module, Any]]:
         for module, method in every(model):
-            if module not in idle:
+            is_unwritten = kv_scales.get(module) and all(scale < 0 for scale, _ in kv_scales[module])
+            if module not in idle and not is_unwritten:
+                kv_scales.pop(module, None)
                 with fixed_addresses(module) if module in known else contextlib.nullcontext():
                     yield module, method
                 _move_back(module, serving.pop(module, {}))
@@ -120,7 +125,22 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
         replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
         absorbed.skipping(idle),
     ):
-        yield
+        try:
+            yield
+        finally:
+            for scale, old in (each for pairs in kv_scales.values() for each in pairs):
+                scale.copy_(old)
+
+
+def _unset_kv_scales(module: torch.nn.Module) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Give an attention layer's scales the value that they have before a load. Return each with its old value."""
+    own = dict(module.named_parameters(recurse=False))
+    if own.keys() != {"k_scale", "v_scale"} or any(each.dim() for each in own.values()):
+        return []
+    pairs = [(each.data, each.data.clone()) for each in own.values()]
+    for scale, _ in pairs:
+        scale.fill_(-1)
+    return pairs
 
 
 def _is_converted_once(module: torch.nn.Module) -> bool:

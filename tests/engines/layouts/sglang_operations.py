@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
+from sglang.srt.layers.rotary_embedding.factory import get_rope
 from torch.utils._device import _device_constructors
 
 from . import sglang_device
@@ -17,9 +18,12 @@ KERNELS = "sglang.kernels.ops.quantization"
 def install():
     """Replace the operations for the rest of this process."""
     sglang_device.stand_ins |= {"aiter.shuffle_weight": _aiter_shuffle, "aiter.static_per_tensor_quant": _quantize_into}
+    sglang_device.stand_ins["cutlass.ceil_div"] = lambda size, step: -(-size // step)
+    sglang_device.stand_ins["aiter.get_rope"] = get_rope
+    sglang_device.stand_ins["deep_gemm.get_num_sms"] = lambda: torch.cuda.get_device_properties(0).multi_processor_count
     replacements = {
         f"{KERNELS}.gptq_marlin_repack._jit_gptq_marlin_repack_module": _marlin_module,
-        f"{KERNELS}.fp8_kernel.sgl_per_tensor_quant_fp8": _static_quantization,
+        f"{KERNELS}.fp8_kernel.sgl_per_tensor_quant_fp8": _quantize_tensor,
         "torch.Tensor.cuda": lambda tensor: tensor,
     }
     _device_constructors()  # `with torch.device(...)` must remember the real ones
@@ -47,8 +51,9 @@ def _marlin_module():
     return SimpleNamespace(gptq_marlin_repack=repack)
 
 
-def _static_quantization(values, out, scale, *, is_static):
-    assert is_static, "dynamic quantization is not imitated"
+def _quantize_tensor(values, out, scale, *, is_static):
+    if not is_static:
+        scale.copy_(values.float().abs().max() / torch.finfo(out.dtype).max)
     _quantize_into(out, values, scale)
 
 
