@@ -18,6 +18,7 @@ import torch
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ....storage.checkpoint.lost_tensors import counted
+from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known
 from ..tensors.boxes import Box
@@ -26,7 +27,7 @@ from ..tensors.stored import Stored, read
 from .blocks import as_torch
 from .recognition import CALIBRATED, INPUT_SCALE
 from .served import dequantized
-from .transforms import FEWEST, Floats, Pair, Relation, log_factors, relation
+from .transforms import FEWEST, Floats, Pair, Relation, cancel_by_channel, log_factors, relation
 from .weights import Weight
 
 ROWS: Final = 64
@@ -41,6 +42,7 @@ _VOCABULARY: Final = re.compile(r"embed|wte|head\.weight")
 _NORM: Final = re.compile(r"(norm|ln_)\w*\.weight$")
 _READS_HIDDEN: Final = re.compile(r"\.((q|k|v|qkv|q_a|kv_a|gate|up|gate_up|in)_proj\w*|w[13qkv]|wq_a|wkv)(\.weight)?$")
 _READS_CACHE: Final = re.compile(r"\.((o|out|kv_b)_proj|wo|dense)\.weight$")
+_KEYS: Final = re.compile(r"(?<=\.)k(?=_(proj|norm)\.weight$)")
 
 
 class Sample(NamedTuple):
@@ -76,6 +78,7 @@ class BasisCheck:
         self._optional = frozenset(name for name in optional if not name.endswith("inv_freq"))
         self._scales = [name for name in stored if CALIBRATED.search(name)]
         self.warnings: list[str] | None = None if self._optional or self._scales else []
+        self._was_accepted = False
 
     def check_whole(self, source: Export) -> list[str]:
         """Judge an unquantized model that this process has whole, if that is due. Return the warnings."""
@@ -84,7 +87,11 @@ class BasisCheck:
             outputs = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
             parts = ((name, tensor, None) for each in outputs for name, tensor in each)
             self.warnings = self.judge([self.sample(source, parts)])
-        return self.warnings
+        return self.warnings or []
+
+    def skipped(self, cause: str) -> list[str]:
+        """Return the warning about a comparison that is due, but cannot be made."""
+        return [f"{self._directory} was not checked for smoothing or rotation, because {cause}"]
 
     def sample(self, source: Export, parts: Iterable[tuple[str, Any, Box | None]]) -> Sample:
         """Copy what `judge` needs from a rank's tensors. A part has its box, in which a stack counts as one matrix."""
@@ -100,16 +107,36 @@ class BasisCheck:
                 found.append((name, common, values[common.within(held)].float().cpu().numpy().copy()))
         return Sample(found, self._optional.intersection(source.specs))
 
-    def judge(self, samples: Sequence[Sample]) -> list[str]:
-        """Return warnings about all ranks' samples. Raises BadTensorError if copied tensors are for another basis."""
+    def judge(self, samples: Sequence[Sample]) -> list[str] | None:
+        """Return warnings about all ranks' samples. Raises BadTensorError if copied tensors are for another basis.
+
+        Weights that are all zero or not finite prove nothing. They give None, so that the comparison remains due.
+        """
+        try:
+            warnings = self._compare(samples)
+        except BadInputError as error:
+            self._was_accepted &= not isinstance(error, BadTensorError)
+            if not self._was_accepted:
+                raise
+            return self.skipped("it can no longer be read")  # it may be deleted after the first publish
+        self._was_accepted = True
+        peaks = [abs(values).max() for each in samples for name, _, values in each.parts if name in self._weights]
+        return warnings if not peaks or 0 < np.max(peaks) < np.inf else None
+
+    def _compare(self, samples: Sequence[Sample]) -> list[str]:
         supplied = {name for each in samples for name in each.supplied}
         scales: defaultdict[str, list[str]] = defaultdict(list)
         for name in self._scales:
             if name not in supplied:
                 scales[_layer(name)].append(name)
         copied = sorted(name for name in self._optional - supplied if not CALIBRATED.search(name))
+        found: dict[str, Relation] = {}
         with np.errstate(all="ignore"):
-            found = dict(each for pairs in self._layers(samples) for each in _relations(pairs))
+            for pairs in self._layers(samples) if scales or copied else ():
+                found.update(_relations(pairs))
+                for name in _smoothed_keys(pairs):
+                    if stale := _cache_scales(scales[_layer(name)]):
+                        raise self._refusal(name, "smoothed", stale)
         rotated = {name for name, kind in found.items() if kind == "rotated" and _READS_HIDDEN.search(name)}
         rotated -= self._optional
         doubtful = []
@@ -185,11 +212,19 @@ def _relations(pairs: Mapping[str, Pair]) -> Iterator[tuple[str, Relation]]:
     matrices = {name: each for name, each in pairs.items() if each.trained.ndim == 2}
     norms = [each for each in pairs.values() if each.trained.ndim == 1]
     norms += [Pair(1 + each.trained, 1 + each.served) for each in norms]  # as Gemma and Qwen3.5 apply them
-    outputs = {name: log_factors(each.transposed()) for name, each in matrices.items()}
-    producers = [*map(log_factors, norms), *outputs.values()]
+    producers = [log_factors(each.transposed()) for each in (*norms, *matrices.values())]
     for name, pair in matrices.items():
         if kind := relation(pair, norms, producers):
             yield name, kind
+
+
+def _smoothed_keys(pairs: Mapping[str, Pair]) -> Iterator[str]:
+    """Yield the tensors of one layer that give the first head's keys factors which its queries undo."""
+    for name in filter(_KEYS.search, pairs):
+        if queries := pairs.get(_KEYS.sub("q", name)):
+            factors = (log_factors(each.transposed()) for each in (pairs[name], queries))
+            if cancel_by_channel(*factors):
+                yield name
 
 
 def _layer(name: str) -> str:

@@ -69,13 +69,13 @@ def relation(pair: Pair, norms: Sequence[Pair], producers: Sequence[Floats]) -> 
     is_rescaled = _known(factors).std() > 2 * max(_LEAST_SPREAD, noise)
     # Where heads share their values, only the first head's channels line up with those of the producer.
     parts = (factors, factors[:FEWEST], factors[: 2 * FEWEST]) if is_rescaled else (factors,)
-    by_channel = any(_cancel_by_channel(part, each) for part in parts for each in producers)
+    by_channel = any(cancel_by_channel(part, each) for part in parts for each in producers)
     if by_channel or any(_cancel_overall(factors, each) for each in norms):
         return "smoothed"
     return "rescaled" if is_rescaled else None
 
 
-def _cancel_by_channel(factors: Floats, producer: Floats) -> bool:
+def cancel_by_channel(factors: Floats, producer: Floats) -> bool:
     """Return whether two tensors' `log_factors` vary, and in opposite ways."""
     ours, theirs = _known(factors, producer)
     spread, noise = min(ours.std(), theirs.std()), (ours + theirs).std()

@@ -15,6 +15,7 @@ from support.pretend_cuda import pretend_cuda
 from support.rank_threads import Job, dtensor, export_of, shard
 
 from patchswarm import BadTensorError
+from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.export.reference import Reference
 from patchswarm.daemon.trainer.tensors.description import Export, Group
 
@@ -72,6 +73,11 @@ def smooth_heads(weights):
     return change_heads(weights, *(torch.diag(0.5 + 2 * torch.rand(HEAD)) for _ in range(2)))
 
 
+def smooth_keys(weights):
+    factors, queries, keys = 0.5 + 2 * torch.rand(64, 1), key("q_proj"), key("k_proj")
+    return weights | {queries: weights[queries] * factors.repeat(2, 1), keys: weights[keys] / factors}
+
+
 def rotate_heads(weights):
     return change_heads(weights, *[rotation(HEAD)] * 2)
 
@@ -95,6 +101,7 @@ HARMED = {
     smooth_as_gemma: {"input_scale"},
     smooth_mlp: {"input_scale"},
     smooth_heads: {"input_scale", "v_scale"},
+    smooth_keys: {"v_scale"},
     rotate_heads: {"input_scale", "v_scale"},
     rotate_hidden: {"input_scale", "mtp"},
     rotate_both: {"input_scale", "v_scale", "mtp"},
@@ -170,6 +177,27 @@ def test_every_way_to_publish_is_refused_until_the_weights_fit(publisher, served
     assert len(publisher.client.versions(publisher.stream)) == 1
     shutil.rmtree(folder)
     assert publisher.publish(trained(smoothed, 0.1), quantize_like=folder) == first + 1
+
+
+@pytest.mark.parametrize("factor", [0, torch.nan, torch.inf])
+def test_weights_that_prove_nothing_leave_the_comparison_due(served, factor):
+    def judged(values):
+        return reference.basis.check_whole(reference.applied_to(export_of(values)).quantization.source)
+
+    weights = {name: each.requires_grad_() for name, each in new_weights().items()}
+    reference = Reference(folder := served(smooth_norm(weights)))
+    assert judged(trained(weights, 0, factor)) == []
+    with pytest.raises(BadTensorError, match="was smoothed"):
+        judged(weights)
+    shutil.rmtree(folder)
+    with pytest.raises(BadInputError, match="cannot read"):
+        judged(weights)
+
+    shutil.rmtree(folder.with_name("input_scale"))
+    reference = Reference(served(weights))
+    judged(trained(weights, 0, factor))
+    shutil.rmtree(folder)
+    assert "was not checked" in judged(weights)[0]
 
 
 def test_the_sample_is_joined_from_stages_shards_and_conversions(served):
