@@ -18,8 +18,8 @@ from ..tensors.description import Export, Group, View
 from .blocks import as_torch
 
 _PROJECTIONS: Final = {"gate_up_proj": [("gate_proj", "up_proj"), ("w1", "w3")], "down_proj": [("down_proj",), ("w2",)]}
-_TRANSPOSING: Final = ("llama4", "qwen3_vl_moe")
-"""The models whose stacks may be (experts, inputs, outputs), with all of the gate's outputs first."""
+_OUTPUT_AXES: Final = {"llama4": (2, 1), "qwen3_vl_moe": (1, 2)}
+"""The models whose stacks may be (experts, inputs, outputs). The axis that transformers uses comes first."""
 _STACKING: Final = frozenset({"MergeModulelist", "Concatenate"})
 """The operations of transformers that leave each loaded tensor's elements in their order."""
 _PREFIX: Final = "model."
@@ -48,13 +48,15 @@ class ServedNames:
 
     def __init__(self, served: Known, model_type: str) -> None:
         self._served, self._model_type = served, model_type
-        self._equivalents: dict[str, str] = {}
+        self._last: tuple[Mapping[str, Spec], Mapping[str, Parts]] = {}, {}
 
-    def changes(self, specs: Mapping[str, Spec], is_needed: Callable[[str], bool]) -> dict[str, Parts]:
+    def changes(self, specs: Mapping[str, Spec], is_needed: Callable[[str], bool]) -> Mapping[str, Parts]:
         """Return the parts of each tensor whose name is not served. One without a place of its own has none.
 
         transformers is imported only if such a tensor is left over while a served one that `is_needed` is missing.
         """
+        if specs == self._last[0]:
+            return self._last[1]
         extra = {name: spec for name, spec in specs.items() if name not in self._served}
         changes = self._placed(extra, self._same)
         if left := {name: extra[name] for name, parts in changes.items() if not parts}:
@@ -63,13 +65,19 @@ class ServedNames:
                 changes |= self._placed(left, self._equivalent)
         claims = Counter(key for parts in changes.values() for key in parts)
         taken = {key for key, count in claims.items() if count > 1 or key in specs}
-        return {name: parts if taken.isdisjoint(parts) else {} for name, parts in changes.items()}
+        self._last = dict(specs), {name: parts if taken.isdisjoint(parts) else {} for name, parts in changes.items()}
+        return self._last[1]
+
+    def is_stacked(self, name: str) -> bool:
+        """Return whether a tensor belongs to one of several experts that are served as a stack."""
+        module, _, rest = name.partition("experts.")
+        return rest[:1].isdecimal() and any(self._same(f"{module}experts.{key}") for key in _PROJECTIONS)
 
     def _placed(self, specs: Mapping[str, Spec], find: Callable[[str], str]) -> dict[str, Parts]:
         changes: dict[str, Parts] = {name: {found: None} if (found := find(name)) else {} for name in specs}
         stacks = [name for name, spec in specs.items() if len(spec.shape) == 3 and not changes[name]]
         # A square stack fits both ways, but a layer's two stacks are never both square.
-        axes = (1, 2) if self._model_type.startswith(_TRANSPOSING) else (1,)
+        axes = _OUTPUT_AXES.get(self._model_type.removesuffix("_text"), (1,))
         splits = [{name: self._experts(name, specs[name].shape, axis, find) for name in stacks} for axis in axes]
         return changes | max(splits, key=lambda split: sum(map(bool, split.values())))
 
@@ -90,10 +98,8 @@ class ServedNames:
         return next(filter(self._served.get, (name, name.removeprefix(_PREFIX), _PREFIX + name)), "")
 
     def _equivalent(self, name: str) -> str:
-        if name not in self._equivalents:
-            found = {each for spelling in self._spellings(name) for each in self._by_spelling.get(spelling, ())}
-            self._equivalents[name] = found.pop() if len(found) == 1 else ""
-        return self._equivalents[name]
+        found = {each for spelling in self._spellings(name) for each in self._by_spelling.get(spelling, ())}
+        return found.pop() if len(found) == 1 else ""
 
     @cached_property
     def _by_spelling(self) -> Mapping[str, list[str]]:
