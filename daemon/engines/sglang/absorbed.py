@@ -51,7 +51,7 @@ class Attention(NamedTuple):
 
     def _derive(self) -> dict[str, Any]:
         """Run the hook, and return the attributes that it sets."""
-        projection, scratch = self.module.kv_b_proj, copy.copy(self.module)
+        projection, scratch = _untransposed(self.module.kv_b_proj), copy.copy(self.module)
         vars(scratch).update(dict.fromkeys(_OVERWRITTEN), _modules={"kv_b_proj": projection})
         vars(scratch).update(_parameters=dict(scratch._parameters), _buffers=dict(scratch._buffers))  # noqa: SLF001
         before = dict(vars(scratch))
@@ -101,6 +101,15 @@ def skipping(idle: Collection[torch.nn.Module]) -> contextlib.AbstractContextMan
         hook(owner, is_nextn, busy if weight_names is None and len(busy) < len(layers) else weight_names)
 
     return replaced(_mixin(), "post_load_weights", post_load_weights)
+
+
+def _untransposed(projection: Any) -> Any:
+    """Undo, in a copy of a module, the transposed view that kernels take of FP8 per channel or per tensor."""
+    if projection.weight.stride(0) != 1:
+        return projection
+    scratch = copy.copy(projection)
+    vars(scratch)["_parameters"] = vars(projection)["_parameters"] | {"weight": projection.weight.data.t()}
+    return scratch
 
 
 def _weight_name(layer: int) -> str:
