@@ -53,7 +53,7 @@ from .metrics import TrainerMetrics
 from .outage import TRANSIENT, Patience
 from .retry import Attempts
 from .saved import Prepared, SavedCheckpoint, unquantized_base
-from .scale_rule import Rule, check_power_of_two
+from .scale_rule import Found, Rule, check_power_of_two
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
 from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied
@@ -541,19 +541,21 @@ class Publisher:
             return contextlib.nullcontext()
         return calls_of(collective.distributed(), self.stream).counting(label, partial(fingerprint, model))
 
-    def _planner(self, model: Any, **options: Any) -> Callable[[Known | None, Rule | None], Export]:
+    def _planner(self, model: Any, **options: Any) -> Callable[[Known | None, Found], Export]:
         return lambda latest, rule: self._exporter.export(model, latest=latest, scale_rule=rule, **options)
 
-    def _scale_rule(self, quantize_like: _Name | None) -> Rule | None:
+    def _scale_rule(self, quantize_like: _Name | None, *, is_rank: bool = False) -> Found:
+        """Return the stream's rule. A rank does not wait for it, because the ranks wait out an outage together."""
         if quantize_like is None:
             return Rule.SERVED
-        scaling = self._exporter.reference(quantize_like).scaling
+        if (scaling := self._exporter.reference(quantize_like).scaling).is_settled:
+            return scaling.rule
 
-        def ask() -> Rule | None:
+        def ask() -> Found:
             self._patience.require_caught_up()
-            return scaling.rule_of(self.client, self.stream)
+            return scaling.rule_of(self.client, self.stream, None if is_rank else self._shard_bytes)
 
-        return scaling.rule if scaling.is_settled else self._patience.call(ask)
+        return ask() if is_rank else self._patience.call(ask)
 
     def _follow_stream(self, quantize_like: _Name | None, *, power_of_two: bool) -> None:
         check_power_of_two(power_of_two, quantize_like)
@@ -577,7 +579,7 @@ class Publisher:
 
     def _begin_distributed(
         self,
-        plan: Callable[[Known | None, Rule | None], Export],
+        plan: Callable[[Known | None, Found], Export],
         request: _Request,
         quantize_like: _Name | None,
         *,
@@ -618,7 +620,7 @@ class Publisher:
             publish_alone=publish_alone,
             stage_alone=stage_alone if background else None,
             gather=gather,
-            scale_rule=None if quantize_like is None else partial(self._scale_rule, quantize_like),
+            scale_rule=None if quantize_like is None else partial(self._scale_rule, quantize_like, is_rank=True),
             last=self.last,
             engine_settings=self._declarer.encoded,
         )
@@ -699,6 +701,7 @@ class Publisher:
             if self.last is None or warning not in self.last.warnings:
                 _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)
         self.last = result
+        self._exporter.settle_scales()
         return result.version
 
     # -- staging ---------------------------------------------------------------------------------------------

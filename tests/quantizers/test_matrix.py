@@ -161,7 +161,8 @@ def test_a_trainer_that_starts_from_the_served_weights_keeps_their_bytes(trainer
     result = trainer.publish("blocking", plain | weights, None, served)
     first, _ = trainer.read(result)
     assert changed_bytes(theirs | fused_by_engines(theirs, weights), first) == {}
-    assert result.warnings == []
+    is_changed = bool(changed_bytes(theirs, first))
+    assert ["change even if untrained" in each for each in result.warnings] == [True] * is_changed
 
 
 def fused_by_engines(tensors, weights):

@@ -95,10 +95,10 @@ class RemoteHead:
                 raise UnavailableError(f"the head did not answer within {_PROBE_S:g} s") from None
         return messages.Kept(is_kept())
 
-    async def describe(self) -> messages.Described:
+    async def describe(self, *, with_rule: bool = False) -> messages.Described:
         """Return the latest version's tensors."""
         async with self._connected("") as (link, _):
-            return await link.call(messages.Describe(), messages.Described)
+            return await link.call(messages.Describe(with_rule), messages.Described)
 
     async def hand_off(self) -> messages.Stranded:
         """Say which version would be lost with this node.

@@ -107,7 +107,7 @@ class RemoteTrainers:
         entered = Entered(self._gossip.head_digest(stream) or b"", root, number)
         match request := await link.call(entered, messages.Message):
             case messages.Describe():
-                return await self._sessions.describe(stream)
+                return await self._sessions.describe(stream, with_rule=request.with_rule)
             case messages.HandOff():
                 await until(lambda: stream not in self._running or node not in self._running[stream].nodes, _ENTER_S)
                 lasting = Holdings.of(self._driver.swarm, stream).without_trainers()

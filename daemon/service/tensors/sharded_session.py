@@ -20,6 +20,7 @@ from ....protocol.sharding.records import Grant
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
 from ....storage.checkpoint.reader import Source
+from ....storage.errors import StorageError
 from ....storage.limits import exhaustion
 from ....storage.shares.batches import PlacedBatch
 from ...api.problems import told_of
@@ -44,7 +45,7 @@ from ...sharded.assembly import Assembled, Assembly
 from ...sharded.part import THREADS_PER_RANK, Part
 from ...sharded.run_queue import RunQueue
 from ...sharded.trainer_node import TrainerNode
-from ...trainer import scale_rule
+from ...trainer.scale_rule import RECORDED, NoRule, Rule, describe
 from ...trainer.sharded.lone_rank import LoneRank
 from ...trainer.transport import messages
 from .connection import Connection
@@ -82,14 +83,21 @@ class ShardedSessions:
         """Return the head through which this node publishes, unless it signs the stream itself."""
         return None if self.publisher.is_head_of(stream) else self.head
 
-    async def describe(self, stream: str) -> messages.Described:
-        """Return the latest version's tensors."""
-        replica, latest = self.replicas.get(stream), self.context.driver.swarm.gossip.head_digest(stream)
-        layout = await replica.metadata.layout_of(latest) if replica and latest else None
-        if layout is None:
-            head = self.remote_head(stream)
-            return await head.describe() if head else messages.Described(None, scale_rule.Rule.SERVED)
-        return scale_rule.describe(layout)
+    async def describe(self, stream: str, *, with_rule: bool = False) -> messages.Described:
+        """Return the latest version's tensors. For its rule the head is asked first, because this node may lag."""
+        driver, head = self.context.driver, self.remote_head(stream)
+        if head and with_rule and (answer := await head.describe(with_rule=True)).scale_rule is not None:
+            return answer
+        replica, latest = self.replicas.get(stream), driver.swarm.gossip.head_digest(stream)
+        if not (replica and latest and (layout := await replica.metadata.layout_of(latest))):
+            return await head.describe() if head else messages.Described(None, None if latest else NoRule.NEW)
+        answer = describe(layout)
+        if head and answer.scale_rule not in RECORDED:
+            return messages.Described(answer.tensors)
+        if with_rule and answer.scale_rule == Rule.FRESH and (patch := driver.view.transition_to(stream, latest)):
+            with contextlib.suppress(StorageError):
+                return replace(answer, sums=await asyncio.to_thread(replica.steps.sums, patch))
+        return answer
 
     async def publish_whole(
         self, stream: str, source: Source, request: PublishRequest, progress: Callable[[PublishProgress], None]

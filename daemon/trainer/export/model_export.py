@@ -22,7 +22,7 @@ from ...errors import BadInputError
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
-from ..scale_rule import Rule, check_power_of_two
+from ..scale_rule import Found, Rule, check_power_of_two
 from ..tensors.arrays import DTYPES, Cast, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards
@@ -106,6 +106,11 @@ class ModelExporter:
             self._reference = name, open_reference(name)
         return self._reference[1]
 
+    def settle_scales(self) -> None:
+        """Note that a publish has succeeded, so that the rule for scales which it followed is the stream's."""
+        if self._reference is not None:
+            self._reference[1].scaling.settle()
+
     def export(
         self,
         model: Any,
@@ -118,7 +123,7 @@ class ModelExporter:
         latest: Known | None = None,
         layout_change: bool = False,
         quantize_like: str | os.PathLike[str] | None = None,
-        scale_rule: Rule | None = Rule.SERVED,
+        scale_rule: Found = Rule.SERVED,
     ) -> Export:
         """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
 

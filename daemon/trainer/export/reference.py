@@ -26,6 +26,7 @@ from ..quantization.quantizer import Quantizer
 from ..quantization.rearrangement import ServedNames, rearranged, unsplit
 from ..quantization.recognition import CALIBRATED, Recognition, UnknownFormatError
 from ..quantization.scaling import Scaling
+from ..quantization.served import ServedTensors
 from ..tensors.arrays import Cast, Raw, Spec
 from ..tensors.description import METADATA, Export, Group
 from ..tensors.stored import read, stored_in
@@ -72,7 +73,7 @@ class Reference:
         left_out = list(base.left_out)
         self._warnings = [f"the version lacks {counted(left_out, 'file')} of {self.directory}"] if left_out else []
         self._stored = stored_in(dict.fromkeys(base.paths.values()))
-        self._carried: dict[str, Raw] = {}
+        self._held = ServedTensors(self._stored)
         try:
             self._config, scheme = self._settings()
             found = Recognition(self._stored, scheme)
@@ -86,7 +87,7 @@ class Reference:
         self._weights = found.weights
         if not self._weights:
             raise UnknownFormatError(f"cannot quantize like {self.directory}: it has no quantized weight")
-        self.scaling = Scaling(self._weights, self._stored)
+        self.scaling = Scaling(self._weights, self._stored, found.joined)
         self._storing = {name: list(each.specs(found.shapes[name])) for name, each in found.weights.items()}
         quantized = {key for keys in self._storing.values() for key in keys}
         plain = known_of({name: each.spec for name, each in self._stored.items() if name not in quantized})
@@ -150,6 +151,10 @@ class Reference:
         If the export has side files, they must come from `side_files`. `is_tied` says whether the trainer's head is a
         copy of its embeddings, if that is known.
         """
+        view = self._view(export, is_tied=is_tied)
+        return self._view(export, is_tied=is_tied) if self.scaling.recognize(view) else view
+
+    def _view(self, export: Export, *, is_tied: bool | None) -> Export:
         export = export if export.specs.keys() <= self.served.keys() else unsplit(export, self.served)
         scaling = self.scaling
         changes = self._names.changes(export.specs, lambda name: not _UNTRAINED.search(name))
@@ -166,7 +171,7 @@ class Reference:
         unknown = [name for name in dropped if name not in heads and not self._is_optional(name)]
         self._check({**export.specs, **source.specs}, unknown)
         view = Quantizer(
-            source, scaling.weights, self._required, self._identity + scaling.identity, scaling.served, self.basis
+            source, scaling.weights, self._required, self._identity + scaling.identity, self._held, self.basis
         ).view()
         lacking = [name for name in self._optional if name not in source.specs]
         carried = [key for name in lacking for key in self._storing.get(name, [name])]
@@ -222,6 +227,11 @@ class Reference:
                 f"the model has scales of its own, as for quantization-aware training: {counted(scales)}",
                 remedy="pass a mapping without them, or compress the model and publish the result as it is",
             )
+        if separate := list(filter(self._names.is_stacked, unknown)):
+            raise BadTensorError(
+                f"{self.directory} stacks its experts, but the trainer has them one by one: {counted(separate)}",
+                remedy="pass the transformers model or its stacked tensors, or name a checkpoint with separate experts",
+            )
         remedy = "name a quantized checkpoint of this model, and pass the tensors under its names"
         if unknown:
             raise BadTensorError(f"{self.directory} has no place for {counted(unknown)}", remedy=remedy)
@@ -233,9 +243,7 @@ class Reference:
                 )
 
     def _carry(self, name: str, _: Mapping[str, Any]) -> Iterator[tuple[str, Raw]]:
-        if name not in self._carried:  # it stays in memory, so that the reference may be deleted
-            self._carried.update(read({name: self._stored[name]}))
-        yield name, self._carried[name]
+        yield name, self._held.tensor(name)
 
 
 def _with_rope(table: Mapping[str, Any]) -> dict[str, Any]:

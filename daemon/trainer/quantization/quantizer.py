@@ -24,16 +24,14 @@ from ..tensors.arrays import Spec
 from ..tensors.boxes import Box
 from ..tensors.description import Export, Group, gathered
 from .basis import BasisCheck
-from .block_fp8 import ROUNDS_TO_LARGEST, SPARE_EXPONENTS
+from .block_fp8 import ROUNDS_TO_LARGEST, SMALLEST_TENSOR_SCALE, SPARE_EXPONENTS
 from .blocks import as_torch, peaks_of, torch_dtype
 from .row_groups import ServedGroups
-from .served import ServedScales
+from .served import ServedTensors
 from .weights import Weight
 
 _NVFP4_LIMIT: Final = 7 * 448
 """NVFP4's largest value is 6 * 448. Its values lie 2 * 448 apart there, so this one is no worse off than 5 * 448."""
-_SMALLEST_FP8_SCALE: Final = 2.0**-14
-"""Engines pass per-tensor FP8 through FP16 when they load it, which changes the values under a smaller scale."""
 _UNKNOWN: Final = -(2**15)
 """The exponent of a family of which a rank holds nothing, or only zeros."""
 _DIVERGED: Final = "check whether the training has diverged"
@@ -47,7 +45,7 @@ class Quantizer:
         weights: The whole model's quantized weights, including those of other ranks, by their names in `source`.
         required: The tensors that all ranks together must publish.
         reference: A hash of what `quantize_like` has read from its checkpoint. It is empty for `fp8_block`.
-        served: That checkpoint's scales.
+        served: That checkpoint's scales and carried tensors.
         basis: The comparison with that checkpoint's values, which must pass before anything is published.
     """
 
@@ -57,7 +55,7 @@ class Quantizer:
         weights: Mapping[str, Weight],
         required: frozenset[str],
         reference: bytes = b"",
-        served: ServedScales | None = None,
+        served: ServedTensors | None = None,
         basis: BasisCheck | None = None,
     ) -> None:
         self.source = source
@@ -66,7 +64,8 @@ class Quantizer:
         self.reference = reference
         self.option = "quantize_like" if reference else "fp8_block"
         self.basis = basis
-        self._served = served
+        self.served = served or ServedTensors({})
+        self._uploaded: tuple[object, Any] = None, None
         self._exponents: Mapping[int, int] | None = None
 
     def view(self) -> Export:
@@ -82,11 +81,20 @@ class Quantizer:
 
     # -- parts of a weight ------------------------------------------------------------------------------------
 
+    def kept_scales(self, name: str) -> str | None:
+        """Return the name of the served tensor that quantizing this one needs, if any."""
+        weight = self.weights.get(name)
+        return weight.scales if weight and weight.format.keeps_scales else None
+
     def served_scales(self, name: str, box: Box, device: torch.device | str = "cpu") -> Any:
         """Return the served scales of the blocks that a box touches, or None if the format keeps none."""
-        if self._served is None or not self.weights[name].format.keeps_scales:
+        if not self.kept_scales(name):
             return None
-        return self._served.of(self.weights[name], self.source.specs[name].shape, box).to(device)
+        key, scales = self._uploaded  # `peaks` and `factors` need the same ones in turn
+        if key != (name, box, device):
+            scales = self.served.scales(self.weights[name], self.source.specs[name].shape, box).to(device)
+            self._uploaded = (name, box, device), scales
+        return scales
 
     def peaks_per_block(self, name: str) -> int:
         """Return how many numbers `peaks` gives for each block."""
@@ -153,7 +161,7 @@ class Quantizer:
             if is_fp8 and not math.isfinite(peak):  # in NVFP4, `factors` refuses it
                 raise BadTensorError(f"tensor {name!r} has NaN or infinite values", remedy=_DIVERGED)
             if 0 < peak < math.inf:
-                needed = max(peak / ROUNDS_TO_LARGEST, _SMALLEST_FP8_SCALE) if is_fp8 else peak / _NVFP4_LIMIT
+                needed = max(peak / ROUNDS_TO_LARGEST, SMALLEST_TENSOR_SCALE) if is_fp8 else peak / _NVFP4_LIMIT
                 exponent = math.ceil(math.log2(needed * scale.value if scale.divides else needed / scale.value))
                 exponents[scale.family] = max(exponent, int(exponents[scale.family]))
         return exponents
@@ -202,6 +210,8 @@ class Quantizer:
             if (weight := self.weights.get(name)) is None:
                 yield name, tensor
                 continue
+            if kept := self.kept_scales(name):
+                self.served.tensor(kept)  # only whole tensors can pass to another rank
             live, values, scales = as_torch(tensor), [], []
             for expert, matrix in enumerate((live.mT if weight.transposed else live) if weight.stacked else [live]):
                 box = Box.at((expert * len(matrix), 0), matrix.shape)

@@ -83,6 +83,7 @@ class Recognition:
     Attributes:
         weights: Each quantized weight, by the name that it has in an unquantized checkpoint.
         shapes: The shape that it has there.
+        joined: The weights that got the global scale of another.
     """
 
     def __init__(self, tensors: Mapping[str, Stored], scheme: Mapping[str, Any]) -> None:
@@ -111,6 +112,7 @@ class Recognition:
             if name not in stored and _NARROW.fullmatch(each.spec.dtype) and len(each.spec.shape) >= 2:
                 what = "a stack of experts" if len(each.spec.shape) > 2 else "a matrix"
                 raise UnknownFormatError(f"tensor {name!r} is {what} in {each.spec}, without scales of a known format")
+        self.joined: list[str] = []
         self._join_families()
 
     def identity(self) -> bytes:
@@ -132,6 +134,7 @@ class Recognition:
             if scale.value != values[scale.family]:
                 joined = replace(scale, value=values[scale.family])
                 self.weights[name] = replace(self.weights[name], global_scale=joined)
+                self.joined.append(name)
 
     def _weights_of(self, module: str, keys: list[str]) -> Iterator[tuple[str, Weight, tuple[int, ...]]]:
         """Yield a module's quantized weights. The scales of `weight` are its siblings, and others extend its name."""
@@ -207,7 +210,7 @@ class Recognition:
             blocks = " as well as ".join(str(list(each.block)) for each in formats)
             what = f"scales that fit blocks of {blocks or 'no size that the configuration states'}"
         elif values.dtype == "U8" and len(values.shape) == len(scales.shape) and values.shape[-1] == scales.shape[-1]:
-            what = "4-bit values that are packed along its columns"
+            what = "4-bit values that are packed along its columns, as ModelOpt writes the experts of Llama 4"
         else:
             what = _OTHER_NUMBERS.get(values.dtype, "an unknown number format")
         raise UnknownFormatError(f"tensor {values_name!r} has {what}: it is {values}, and its scales are {scales}")

@@ -5,39 +5,47 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import os
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, replace
 from typing import Final
 
+from ....storage.checkpoint.lost_tensors import counted
 from ...client.client import Client
 from ...client.errors import LocalError
 from ...client.sums import check_sums
 from ...errors import BadInputError, DaemonError
-from ..layout_check import Known
 from ..outage import TRANSIENT
-from ..scale_rule import Rule, describe_latest
+from ..scale_rule import RECORDED, Found, NoRule, Rule, describe_latest, rule_of_layout
 from ..tensors.arrays import Raw
+from ..tensors.description import Export
+from ..tensors.shard_writer import SHARD_BYTES
 from ..tensors.stored import Stored, read
-from .block_fp8 import BlockFp8, ServedFp8
+from ..transport.channel import Channel, NoChannelError
+from ..transport.messages import Described
+from .block_fp8 import SMALLEST_TENSOR_SCALE, BlockFp8, ServedFp8
 from .blocks import as_torch
 from .row_groups import RowGroups, ServedGroups
-from .served import ServedScales
 from .weights import Format, Weight
 
+_VARIABLE: Final = "PATCHSWARM_SCALES"
 _SAMPLES_PER_FORMAT: Final = 16
 _SAMPLE_BYTES: Final = 1024
 _ROUNDED: Final = (
     "fp8_power_of_two replaces the served checkpoint's scales, so weights that were dequantized from it move by about "
     "2.6%, and the first patch is large. The stream keeps this choice. Only engines with DeepGEMM need it"
 )
-_OLD_DAEMON: Final = (
-    "the daemon is too old to tell how this stream's scales were chosen, so they are computed afresh, which moves "
-    "weights that were dequantized from the served checkpoint by up to 7%: upgrade it before you start a new stream"
+_AFRESH: Final = "scales are computed afresh, which moves weights that were dequantized by up to 7%"
+_UNREADABLE: Final = (
+    f"{_AFRESH}, because the daemon cannot tell this stream's rule for them: upgrade it and the head if they run "
+    f"0.4.0, or set {_VARIABLE} to served or fresh"
 )
-_GOES_ON: Final = (
-    "stream %s goes on with fresh scales, as in release 0.4.0. To keep the served checkpoint's instead, publish that "
-    "checkpoint itself or use a new stream, and then restart"
+_OLD_RANK: Final = f"{_AFRESH}, because a rank runs 0.4.0: to avoid that, upgrade it and set {_VARIABLE}=served"
+_GOES_ON: Final = f"this stream goes on with fresh scales. To keep the served checkpoint's, set {_VARIABLE}=served"
+_KEEPS: Final = (
+    "this stream keeps the served checkpoint's scales. If the trainer fake-quantizes with scales that it computes at "
+    f"each step, set {_VARIABLE}=fresh, so that the engines get its rounding"
 )
 
 _log: Final = logging.getLogger("patchswarm")
@@ -49,19 +57,24 @@ class Scaling:
     Args:
         weights: That checkpoint's weights, in the formats that compute fresh scales where there are such.
         stored: Its tensors.
+        joined: The weights that got the global scale of another.
 
     Attributes:
         warnings: What the rule costs, if that is news.
         is_settled: Whether the rule is known without asking the daemon.
     """
 
-    def __init__(self, weights: Mapping[str, Weight], stored: Mapping[str, Stored]) -> None:
+    def __init__(self, weights: Mapping[str, Weight], stored: Mapping[str, Stored], joined: Sequence[str]) -> None:
         self.rule = Rule.SERVED
-        self.served = ServedScales(stored)
         self.warnings: list[str] = []
         self._stored = stored
         self._weights = {Rule.FRESH: weights}
-        self.is_settled = False
+        self.is_settled = self._has_followed = self._power_of_two = False
+        self._unread = b"", 0
+        self._advice = ""
+        per_tensor = ((name, each.global_scale) for name, each in weights.items() if each.scales is None)
+        raised = (name for name, scale in per_tensor if scale and scale.value < SMALLEST_TENSOR_SCALE)
+        self._rescaled = sorted({*joined, *raised})
         by_format: defaultdict[Format, list[Weight]] = defaultdict(list)
         for _, weight in sorted(weights.items()):
             by_format[weight.format].append(weight)
@@ -87,30 +100,56 @@ class Scaling:
         samples = (each.data for _, each in sorted(self._samples.items()))
         return hashlib.sha256(b"".join((bytes([self.rule]), *samples))).digest() if self.rule else b""
 
-    def rule_of(self, client: Client, stream: str) -> Rule | None:
-        """Return the rule that a stream has so far, or None if its daemon cannot tell. Raises LocalError."""
+    def rule_of(self, client: Client, stream: str, shard_bytes: int | None = SHARD_BYTES) -> Found:
+        """Return the rule that a stream has so far, or that the user sets. Raises LocalError or BadInputError.
+
+        `shard_bytes` is for `recognize`. A rank passes None, because it does not have the whole layout.
+        """
+        self._unread = b"", 0
         if self.is_settled:
             return self.rule
+        if chosen := os.environ.get(_VARIABLE):
+            return self._named(chosen)
         latest = describe_latest(client, stream)
-        if latest.scale_rule is None:
-            return None
-        known = latest.tensors or {}
-        specs = ((name, self._stored[name].spec) for name in self._names)
-        has_format = all(known.get(name) == (spec.dtype, spec.shape) for name, spec in specs)
-        is_other = has_format and latest.scale_rule in (Rule.FRESH, Rule.POWER_OF_TWO)
-        if not is_other or self._is_foreign(client, stream, known):
-            return Rule.SERVED
-        if latest.scale_rule == Rule.FRESH:
-            _log.warning(_GOES_ON, stream)
-        return Rule(latest.scale_rule)
+        if latest.scale_rule is None or latest.scale_rule not in (*Rule, NoRule.NEW):
+            if shard_bytes:
+                with contextlib.suppress(NoChannelError), Channel(client.socket, stream, None) as channel:
+                    self._unread = channel.welcome.layout, shard_bytes
+            return NoRule.UNREADABLE
+        known, specs = latest.tensors or {}, ((name, self._stored[name].spec) for name in self._names)
+        if latest.scale_rule == NoRule.NEW or any(known.get(name) != (spec.dtype, spec.shape) for name, spec in specs):
+            return NoRule.NEW
+        rule = Rule(latest.scale_rule)
+        return NoRule.NEW if rule is Rule.FRESH and self._is_foreign(client, stream, latest) else rule
 
-    def follow(self, rule: Rule | None, *, power_of_two: bool = False) -> None:
+    def follow(self, found: Found, *, power_of_two: bool = False) -> None:
         """Go on with the result of `rule_of`, or change to powers of two. Raises BadInputError."""
-        changes = power_of_two and rule is Rule.SERVED
-        is_costly = power_of_two and self.needs_rounding() and changes
-        self.warnings = [_OLD_DAEMON] if rule is None else [_ROUNDED] if is_costly else []
-        self.rule = Rule.POWER_OF_TWO if changes else rule or Rule.FRESH
-        self.is_settled = not is_costly  # the warning must outlast a failed publish
+        rule = found if isinstance(found, Rule) else Rule.SERVED if found is NoRule.NEW else Rule.FRESH
+        is_costly = power_of_two and self.needs_rounding() and rule is Rule.SERVED
+        self.rule = Rule.POWER_OF_TWO if power_of_two and rule is Rule.SERVED else rule
+        self.warnings = [_UNREADABLE] if found is NoRule.UNREADABLE else [_ROUNDED] if is_costly else []
+        self._has_followed, self._power_of_two = True, power_of_two
+        if self.is_settled:
+            return
+        if self._rescaled and found not in RECORDED:
+            self.warnings.append(
+                f"the bytes of {counted(self._rescaled, 'weight')} change even if untrained: engines can patch fused "
+                "projections only with one global scale, and FP8 per tensor only with a scale of at least 2^-14"
+            )
+        if (advice := self._advice_on(found)) not in ("", self._advice):
+            _log.warning("quantize_like: %s", advice)
+            self._advice = advice
+
+    def recognize(self, export: Export) -> bool:
+        """Follow an unreadable rule if this quantized export's layout reveals it, and return whether it does."""
+        found, self._unread = rule_of_layout(*self._unread, export), (b"", 0)
+        if isinstance(found, Rule):
+            self.follow(found, power_of_two=self._power_of_two)
+        return isinstance(found, Rule)
+
+    def settle(self) -> None:
+        """Keep the rule after a successful publish. The answer before a failed one may have been out of date."""
+        self.is_settled = self._has_followed
 
     def needs_rounding(self) -> bool:
         """Return whether square FP8 blocks have other scales than powers of two. Raises BadInputError without any."""
@@ -118,23 +157,43 @@ class Scaling:
             raise BadInputError("fp8_power_of_two needs a served checkpoint in block FP8", remedy="leave it out")
         return self._has_other_scales(self._samples.__getitem__)
 
+    def _advice_on(self, found: Found) -> str:
+        """Return what each rank logs itself, because a leader of 0.4.0 would not report it."""
+        if found is NoRule.OLD_RANK:
+            return _OLD_RANK
+        if os.environ.get(_VARIABLE):
+            return ""
+        differs = found is NoRule.NEW and any(_differs_when_trained(each.format) for each in self._sampled)
+        return _GOES_ON if found is Rule.FRESH else _KEEPS if differs else ""
+
+    def _named(self, name: str) -> Found:
+        if name not in ("served", "fresh"):
+            raise BadInputError(f"{_VARIABLE}={name} names no rule", remedy="set it to served or fresh")
+        if name == "fresh" and any(isinstance(each.format, ServedFp8) for each in self._sampled):
+            raise BadInputError(
+                f"{_VARIABLE}=fresh needs square blocks in FP8, but the served checkpoint has other scales",
+                remedy="unset it, or quantize the weights yourself",
+            )
+        return Rule.FRESH if name == "fresh" else NoRule.NEW
+
     def _has_other_scales(self, tensor: Callable[[str], Raw]) -> bool:
         scales = (fp8.decoded_scales(as_torch(tensor(name))) for name, fp8 in self._squares.items())
         return any((each.frexp().mantissa > 0.5).any() for each in scales)
 
-    def _is_foreign(self, client: Client, stream: str, known: Known) -> bool:
-        """Return whether the latest version is the served checkpoint itself, or has scales that no such rule gives.
+    def _is_foreign(self, client: Client, stream: str, latest: Described) -> bool:
+        """Return whether the latest version is the served checkpoint itself, or has scales that are not our fresh ones.
 
         The evidence is the best that this node has: the bytes, their signed sums, or the order of the tensors.
         """
-        if self.rule is Rule.POWER_OF_TWO:  # this process has published it, and the files may be gone
-            return False
-        with contextlib.suppress(DaemonError, OSError), client.tensors(stream) as tensors:
-            return self._has_other_scales(lambda name: Raw(*known[name], tensors[name].tobytes())) or all(
-                tensors[name].tobytes() == read({name: self._stored[name]})[name].data for name in self._names
-            )
+        known = latest.tensors or {}
+        with contextlib.suppress(DaemonError, OSError, KeyError):
+            if not ((status := client.status(stream)).files or status.lag):  # a lease must not start a rebuild
+                with client.tensors(stream) as tensors:
+                    return self._has_other_scales(lambda name: Raw(*known[name], tensors[name].tobytes())) or all(
+                        tensors[name].tobytes() == read({name: self._stored[name]})[name].data for name in self._names
+                    )
         try:
-            sums = client.sums(stream)
+            sums = latest.sums or client.sums(stream)
         except TRANSIENT:
             raise
         except LocalError:
@@ -147,6 +206,13 @@ class Scaling:
             except BadInputError:
                 return False
         return True
+
+
+def _differs_when_trained(fresh: Format) -> bool:
+    """Return whether trained weights get other values with the served scales than with fresh ones."""
+    if isinstance(fresh, RowGroups):
+        return fresh.name == "MXFP8" or (fresh.name == "INT4" and fresh.int4_peak != 7)
+    return isinstance(fresh, BlockFp8)
 
 
 def _keeping(fresh: Format, rule: Rule) -> Format:

@@ -8,29 +8,43 @@ from dataclasses import replace
 
 import torch
 
+from ..tensors.arrays import Raw
 from ..tensors.boxes import Box
 from ..tensors.stored import Stored, read
 from .blocks import as_torch
 from .weights import Weight
 
 
-class ServedScales:
-    """The served scales that this process has used. They stay in host memory, so that the files may be deleted."""
+class ServedTensors:
+    """The scales and carried tensors that this process has used. They stay in memory, so the files may be deleted.
+
+    Attributes:
+        whole: Those that it has whole, from the files or from another rank.
+    """
 
     def __init__(self, stored: Mapping[str, Stored]) -> None:
+        self.whole: dict[str, Raw] = {}
         self._stored = stored
         self._held: defaultdict[str, dict[Box, torch.Tensor]] = defaultdict(dict)
 
-    def of(self, weight: Weight, shape: tuple[int, ...], box: Box) -> torch.Tensor:
+    def tensor(self, name: str) -> Raw:
+        """Return a whole tensor. Raises BadInputError."""
+        if name not in self.whole:
+            self.whole.update(read({name: self._stored[name]}))
+        return self.whole[name]
+
+    def scales(self, weight: Weight, shape: tuple[int, ...], box: Box) -> torch.Tensor:
         """Return the stored scales of the blocks that a box of a weight touches. Raises BadInputError."""
         assert weight.scales is not None
         held, blocks = self._held[weight.scales], box.blocks(weight.format.block)
         if blocks not in held:
-            if outer := next((each for each in held if each.overlap(blocks) == blocks), None):
+            grid = weight.matrix(shape).blocks(weight.format.block)
+            if weight.scales in self.whole:
+                held[blocks] = as_torch(self.whole[weight.scales]).view(grid.shape)[blocks.within(grid)]
+            elif outer := next((each for each in held if each.overlap(blocks) == blocks), None):
                 held[blocks] = held[outer][blocks.within(outer)]
             else:
-                columns = weight.matrix(shape).blocks(weight.format.block).stop[1]
-                held[blocks] = _read_box(self._stored, weight.scales, columns, blocks)
+                held[blocks] = _read_box(self._stored, weight.scales, grid.stop[1], blocks)
         return held[blocks]
 
 
@@ -44,7 +58,7 @@ def dequantized(weight: Weight, stored: Mapping[str, Stored], shape: tuple[int, 
             torch.arange(first, end, device="cpu") // side - first // side
             for first, end, side in zip(*box, form.block, strict=True)
         )
-        values = values * form.decoded_scales(ServedScales(stored).of(weight, shape, box))[row][:, column]
+        values = values * form.decoded_scales(ServedTensors(stored).scales(weight, shape, box))[row][:, column]
     if (scale := weight.global_scale) is None:
         return values
     own = float(_read_box(stored, scale.name, 1, Box.whole((1, 1))))  # `scale.value` is that of its family

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....protocol.sharding.records import padded
+from ...errors import BadInputError
 from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Raw, Reader, Spec
 from ..tensors.boxes import Box
@@ -107,6 +108,29 @@ class Exchange:
         """The pieces that this rank supplies, in order."""
         tasks = (task for each in self._schedule.rounds for task in each.tasks)
         return [piece for task in tasks for piece in task.pieces]
+
+    def read_served(self) -> list[str]:
+        """Read what this rank needs of the served checkpoint. Return the names of the tensors that it could not read.
+
+        It reads the scales of all its boxes, because a later plan may give it other cuts when the files are gone.
+        """
+        quantizer, parts, unread = self._quantization, self._parts, []
+        assert quantizer is not None
+        tasks = (task for each in self._schedule.rounds for task in each.tasks if task.converts)
+        outputs = (name for task in tasks for name in parts.sources[task.pieces[0].name].outputs)
+        whole = [quantizer.kept_scales(name) if name in quantizer.source.specs else name for name in outputs]
+        for key, name in parts.weights.items():
+            try:
+                for box in parts.boxes[key]:
+                    quantizer.served_scales(name, quantizer.weights[name].unpacked(box))
+            except BadInputError:
+                whole.append(quantizer.kept_scales(name))
+        for name in filter(None, whole):
+            try:
+                quantizer.served.tensor(name)
+            except BadInputError:
+                unread.append(name)
+        return unread
 
     def global_exponents(self) -> NDArray[np.int16]:
         """Return `Quantizer.exponents_for` this rank's cuts, and for the outputs of the conversions that it makes."""
@@ -294,9 +318,6 @@ class Exchange:
             return quantizer.factors(names[cut.name], self._weight(cut).unpacked(cut.box), peaks.pop(cut))
 
         with self._noting_failure():
-            for key, name in names.items():  # a later plan may read other cuts, when the served checkpoint is gone
-                for box in self._parts.boxes[key]:
-                    quantizer.served_scales(name, quantizer.weights[name].unpacked(box))
             for cut in (each for each in self._values if each.name in names):
                 peaks[cut] = quantizer.peaks(*self._unquantized(cut))
                 if cut not in on_border:  # the FP32 peaks of small groups would take an eighth of the weights' memory

@@ -33,7 +33,7 @@ from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishErro
 from ..layout_check import Known, known_of
 from ..outage import PAUSE_S, Outage, Patience
 from ..retry import COPY_S, Attempts
-from ..scale_rule import Rule
+from ..scale_rule import RECORDED, Found, NoRule, rule_of_layout
 from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
 from ..transport import messages
@@ -41,6 +41,7 @@ from ..transport.channel import Channel, NoChannelError
 from ..transport.checkpoint import plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
+from .handover import hand_over
 from .parts import Parts
 from .recovery import Recovery
 from .schedule import RankInventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
@@ -84,7 +85,7 @@ class Job:
     last: PublishResult | None = None
     """The trainer's previous publish."""
     engine_settings: str | None = None
-    scale_rule: Callable[[], Rule | None] | None = None
+    scale_rule: Callable[[], Found] | None = None
     """Finds the stream's rule, for `quantize_like`."""
 
 
@@ -207,9 +208,11 @@ class _Publish:
         self._latest: Known | None = None
         self._staged: Callable[[], PublishResult] | None = None
         self._warnings: list[str] = []
+        self._basis_warnings: list[str] = []
         self._attempts = Attempts(publisher.patience, publisher.stream, job.last)
         self._lacks_daemon = False
         self._retries = 0
+        self._needs_rule = False
 
     def agree_to_retry(self, outage: Outage, error: DaemonUnavailableError) -> bool:
         """Return whether to try again. One rank's clock decides, so that all give up together.
@@ -245,7 +248,7 @@ class _Publish:
             self._plan = plan = self._agree_on_plan()
             if plan.schedule is not None:
                 self._exchange = exchange = self._new_exchange(plan.schedule)
-                self._check_basis()
+                self._basis_warnings = self._check_basis()
                 if (quantizer := self._export.quantization) and quantizer.has_global_scales:
                     merge = quantizer.changed_exponents
                     exchange.fit(self._group.phase("fitting the global scales", exchange.global_exponents, merge))
@@ -267,7 +270,7 @@ class _Publish:
             self._disconnect()
         own = self._daemons.get(self._group.rank)
         self._publisher.published = (own, self._plan.specs) if own else None
-        return result
+        return msgspec.structs.replace(result, warnings=[*self._basis_warnings, *result.warnings])
 
     @property
     def _is_leader(self) -> bool:
@@ -320,12 +323,16 @@ class _Publish:
         calls.settle()
 
     def _meet(self, connect: Callable[[], messages.Welcome | str], check: Callable[[], None] = lambda: None) -> None:
-        def compare(ranks: list[tuple[str, messages.Welcome | str]]) -> list[messages.Welcome | str]:
-            check_same_stream([stream for stream, _ in ranks])
-            check()
-            return [daemon for _, daemon in ranks]
+        """Find each rank's daemon, and whether any rank uses `quantize_like`. Ranks of 0.4.0 do not say that."""
+        extra = [self._job.scale_rule is not None] * self._group.waits_together
 
-        found = self._group.phase("connecting", lambda: (self._publisher.stream, connect()), compare)
+        def compare(ranks: list[tuple[Any, ...]]) -> list[Any]:
+            check_same_stream([each[0] for each in ranks])
+            check()
+            return [each[1] for each in ranks] + ([any(each[2] for each in ranks)] if extra else [])
+
+        found = self._group.phase("connecting", lambda: (self._publisher.stream, connect(), *extra), compare)
+        self._needs_rule = found.pop() if extra else False
         self._daemons = {rank: each for rank, each in enumerate(found) if not isinstance(each, str)}
         self._unreachable = {rank: each for rank, each in enumerate(found) if isinstance(each, str)}
 
@@ -364,17 +371,28 @@ class _Publish:
             publisher.latest = (head.layout if head and known and head.layout != _AWAY else b""), known
         return publisher.latest[1]
 
-    def _share_scale_rule(self) -> Rule | None:
-        if not self._group.waits_together:  # a rank of 0.4.0 has no other rule, and lacks this phase
-            return Rule.FRESH
-        find = self._job.scale_rule
-        return self._group.phase("choosing the scales", lambda: None, lambda _: find() if find else None)
-
     def _agree_on_plan(self) -> _Plan:
-        known, rule = self._publisher.plan, self._share_scale_rule()
+        if not self._needs_rule:
+            return self._plan_with(NoRule.OLD_RANK)
+        choose, find = partial(self._group.phase, "choosing the scales", lambda: None), self._job.scale_rule
+        found = choose(lambda _: find() if find else NoRule.NEW)
+        plan = self._plan_with(found)
+        if found is not NoRule.UNREADABLE or not (head := self._daemons.get(self._group.root)):
+            return plan
+        whole = replace(self._export, specs=plan.specs)
+        found = choose(lambda _: rule_of_layout(head.layout, self._publisher.shard_bytes, whole))
+        return plan if found is NoRule.UNREADABLE else self._plan_with(found)
+
+    def _plan_with(self, found: Found) -> _Plan:
+        known, find = self._publisher.plan, self._job.scale_rule
 
         def is_unchanged() -> bool:
-            self._export = self._job.export(self._latest, *[rule] if self._job.scale_rule else [])
+            self._export = self._job.export(self._latest, *[found] if find else [])
+            if found is NoRule.OLD_RANK and find and self._connection and find() in RECORDED:
+                raise BadInputError(
+                    f"stream {self._publisher.stream} keeps the served scales, which a rank of 0.4.0 cannot",
+                    remedy="upgrade every rank, or set PATCHSWARM_SCALES=fresh to round all weights again",
+                )
             self._parts = Parts(self._export)
             return known is not None and known.inputs == self._inputs()
 
@@ -385,23 +403,27 @@ class _Publish:
 
         if self._group.phase("reading the model", is_unchanged, check) and known is not None:
             return known
-        self._publisher.plan = self._new_plan()
-        return self._publisher.plan
+        plan = self._new_plan()
+        if self._needs_rule and plan.schedule is not None and (quantizer := self._export.quantization):
+            hand_over(self._group, self._new_exchange(plan.schedule).read_served, quantizer.served.whole)
+        self._publisher.plan = plan
+        return plan
 
     def _check(self, specs: Mapping[str, Spec], layout: bytes, departures: Mapping[str, Sequence[str]]) -> None:
         warnings = self._job.check(_departing(self._export, departures), specs, self._latest)
         self._warnings = warnings if layout else []  # an ordinary publish makes its own
 
-    def _check_basis(self) -> None:
+    def _check_basis(self) -> list[str]:
         """Compare all ranks' weights with the checkpoint of `quantize_like`, unless each rank has seen that pass."""
         group, basis = self._group, self._export.quantization and self._export.quantization.basis
-        if not basis or not group.waits_together:  # a rank of 0.4.0 lacks these phases
-            return
+        if not basis:
+            return []
+        if not group.waits_together:  # a rank of 0.4.0 lacks these phases
+            return list(basis.skipped("a rank runs release 0.4.0") if basis.warnings is None else basis.warnings)
         doing = "comparing the weights with the served ones"
         if group.phase(doing, lambda: basis.warnings is None, any):
             basis.warnings = group.phase(doing, self._exchange.basis_sample, basis.judge)
-        self._warnings += basis.warnings
-        self._export = replace(self._export, warnings=[*self._export.warnings, *basis.warnings])  # for a gathered model
+        return basis.warnings or []
 
     def _inputs(self) -> object:
         export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}

@@ -27,7 +27,7 @@ from ....protocol.ids import Counter, Digest, Ordinal
 from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage
 from ....protocol.wire.manifest import Declared, Label
 from ....protocol.wire.serialization import pack
-from ...client.schemas import Problem, PublishProgress, PublishResult
+from ...client.schemas import Problem, PublishProgress, PublishResult, TensorSums
 
 REVISION: Final = b"\x01"
 """The byte that comes with the descriptor."""
@@ -85,13 +85,17 @@ class Done(Message, frozen=True):
 class Describe(Message, frozen=True):
     """Asks for the latest version's tensors, which a trainer node has no slot for."""
 
+    with_rule: bool = False
+
 
 class Described(Message, frozen=True):
     """The dtype and shape of each tensor, if they are known."""
 
     tensors: dict[str, tuple[str, tuple[int, ...]]] | None
     scale_rule: int | None = None
-    """A `scale_rule.Rule`. Daemons up to 0.4.0 send none."""
+    """A `Rule` or `NoRule.NEW`, if it is known. Daemons up to 0.4.0 send none."""
+    sums: TensorSums | None = None
+    """They come with `Rule.FRESH`, whose headers do not tell a version from the served checkpoint."""
 
 
 class Await(Message, frozen=True):

@@ -443,6 +443,8 @@ class Watcher:
             self._record.finish(folder.name, Done(stamp=folder.stamp, outcome="refused", why=str(error)))
             self._say(Event("refused", f"refused {folder.name}: {error}", folder.name))
             return
+        if reference := self._options.reference:
+            reference.scaling.settle()
         self._note_published(folder, result)
 
     def _saved(self, folder: FolderState) -> SavedCheckpoint:

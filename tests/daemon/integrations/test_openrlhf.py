@@ -83,22 +83,24 @@ def test_a_publish_that_fails_stops_the_save(head, tmp_path):
 def test_updates_and_saves_have_the_format_of_the_served_checkpoint(head, tmp_path, monkeypatch, zero_stage):
     models, quantized = pytest.importorskip("support.hf_models"), pytest.importorskip("quantized_checkpoints")
     base = models.save_base(tmp_path / "base")
-    served = quantized.write_quantized(base, tmp_path / "served", "mxfp8")
+    served = quantized.write_quantized(base, tmp_path / "served", "fp8")
     settings = SimpleNamespace(ds=SimpleNamespace(zero_stage=zero_stage, tensor_parallel_size=1))
     strategy = SimpleNamespace(
         args=settings, setup_distributed=None, save_model=lambda *_: None, is_rank_0=lambda: True
     )
     if zero_stage is None:
-        publish_saves(strategy, quantize_like=served).save_model({}, None, base)
+        publish_saves(strategy, quantize_like=served, fp8_power_of_two=True).save_model({}, None, base)
     else:
         zero = SimpleNamespace(GatheredParameters=contextlib.nullcontext)
         monkeypatch.setitem(sys.modules, "deepspeed", SimpleNamespace(zero=zero))
         monkeypatch.setattr(PublishingSetup, "_announce", lambda *_: None)
         actor = SimpleNamespace(model=SimpleNamespace(module=models.load(base)))
-        setup = PublishingSetup(strategy, Publisher("qwen", client=head.client), "auto", served)
+        setup = PublishingSetup(strategy, Publisher("qwen", client=head.client), "auto", served, fp8_power_of_two=True)
         setup._update(SimpleNamespace(strategy=strategy, actor=actor, vllm_engines=[]))
     held, wanted = ({name: each[:2] for name, each in tensors_of(path).items()} for path in (head.path(), served))
     assert held == wanted
+    scales = [each for name, each in quantized.read_tensors(head.path()).items() if "scale" in name]
+    assert {mantissa for each in scales for mantissa in each.frexp().mantissa.flatten().tolist()} == {0.5}
 
 
 def test_a_critic_save_does_not_replace_the_policy(head, tmp_path):

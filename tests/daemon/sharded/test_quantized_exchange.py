@@ -2,7 +2,11 @@
 
 import json
 import random
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,6 +22,7 @@ from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.trainer.export.reference import Reference
+from patchswarm.daemon.trainer.sharded.handover import hand_over
 from patchswarm.daemon.trainer.tensors.description import Export, Group
 
 __all__ = ["small_slabs"]
@@ -93,6 +98,33 @@ def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
         return reference.applied_to(Export(groups, plain.specs, plain.cast, {}))
 
     assert Job([export(0), export(1)]).run() == bytes_of(reference.applied_to(plain))
+
+
+def test_a_rank_takes_over_a_conversion_and_a_draft_layer_after_the_served_checkpoint_is_deleted(whole, served):
+    pytest.importorskip("torch.distributed.tensor")
+    references, plain = [first := served("int4"), Reference(first.directory)], export_of({QUERY: whole[QUERY]})
+    expected, barrier, results = bytes_of(Reference(first.directory).applied_to(plain)), threading.Barrier(2), [0, 0]
+
+    def export(rank):
+        group = Group({"a": dtensor(whole[QUERY], rank, 0)}, [QUERY], lambda each: [(QUERY, each["a"])])
+        return references[rank].applied_to(Export([group], plain.specs, plain.cast, {}))
+
+    def prepare(rank, exchange):
+        def phase(_, work, decide):
+            barrier.wait(60)
+            results[rank] = work()
+            barrier.wait(60)
+            return decide(results)
+
+        group = SimpleNamespace(phase=phase, scatter=lambda *arguments: phase(*arguments)[rank])
+        hand_over(group, exchange.read_served, export(rank).quantization.served.whole)
+
+    for gatherer in (0, 1):
+        job = Job([export(0), export(1)], gatherer=gatherer)
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(prepare, (0, 1), job.exchanges))
+        assert job.run() == expected
+        shutil.rmtree(first.directory, ignore_errors=True)
 
 
 @pytest.mark.parametrize("gatherer", [None, 0])

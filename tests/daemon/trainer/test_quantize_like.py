@@ -162,25 +162,35 @@ def test_every_way_to_publish_gives_the_same_version_and_a_step_is_small(
     assert 0 < sum(old != new for old, new in zip(before, after, strict=True)) < 0.02 * len(before)
 
 
-async def test_watch_quantizes_folders_that_have_only_weights(head, model, served, tmp_path):
-    reference, out, said = served("nvfp4"), tmp_path / "out", []
+@pytest.mark.parametrize("form", ["nvfp4", "fp8"])
+async def test_watch_quantizes_folders_that_have_only_weights(head, model, served, tmp_path, form):
+    reference, out, said = served(form), tmp_path / "out", []
     plain = saved(step(model, 1e-3), tmp_path / "trained")
     for name, tensors in (("step_1", plain | {"score.weight": torch.ones(1, 128)}), ("step_2", plain)):
         (out / name).mkdir(parents=True)
         save_file(tensors, out / name / "model.safetensors")
         (out / name / "STABLE").touch()
-    options = Options(directory=out, stream=STREAM, staging=tmp_path / "staging", reference=Reference(reference))
+    options = Options(
+        directory=out,
+        stream=STREAM,
+        staging=tmp_path / "staging",
+        reference=Reference(reference),
+        fp8_power_of_two=form == "fp8",
+    )
     with open_record(tmp_path / "state", STREAM, out) as record:
         async with AsyncClient(head.socket) as client:
             watcher = Watcher(options, client, head.client, record, said.append)
             while await watcher.step():
                 pass
 
-    assert [(each.event, each.folder) for each in said] == [("refused", "step_1"), ("published", "step_2")]
+    assert [(each.event, each.folder) for each in said[:2]] == [("refused", "step_1"), ("published", "step_2")]
+    assert ["move by about 2.6%" in str(each) for each in said[2:]] == [True] * (form == "fp8")
     assert layout(head.path()) == layout(reference)
     assert (head.path() / "config.json").read_bytes() == (reference / "config.json").read_bytes()
-    ours, stale = (error_of(read_dequantized(each, "nvfp4"), plain) for each in (head.path(), reference))
+    ours, stale = (error_of(read_dequantized(each, form), plain) for each in (head.path(), reference))
     assert ours < 0.8 * stale
+    if form == "fp8":
+        assert (read_tensors(head.path())[f"{QUERY}.weight_scale_inv"].frexp().mantissa == 0.5).all()
 
 
 @pytest.mark.parametrize("command", ["publish", "watch"])
@@ -324,7 +334,9 @@ def test_fused_projections_get_one_global_scale_and_a_trainer_s_own_calibration_
     own = {f"{QUERY}.input_scale": torch.tensor(5.0)}
     publisher.publish(read_tensors(tmp_path / "plain") | own, quantize_like=reference)
     assert read_tensors(head.path())[gate] == read_tensors(head.path())[up] == coarser
-    assert f"{QUERY}.input_scale" in publisher.last.warnings[0]
+    joined, dropped = publisher.last.warnings
+    assert "experts.0.gate_proj.weight) change even if untrained" in joined
+    assert f"{QUERY}.input_scale" in dropped
 
 
 @pytest.mark.parametrize("source", ["mapping", "folder"])

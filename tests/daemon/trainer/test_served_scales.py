@@ -20,8 +20,9 @@ from safetensors.torch import save_file
 
 from patchswarm import Publisher
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.trainer.quantization import blocks, row_groups
+from patchswarm.daemon.trainer.quantization import blocks, row_groups, scaling
 from patchswarm.daemon.trainer.scale_rule import Rule
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch.diagnosis import explain_large_patch
@@ -119,6 +120,51 @@ def test_a_tensor_s_scale_is_large_enough_for_its_values_to_survive_fp16(publish
     edit(reference := served("fp8_compressed"), weight_scale=torch.tensor(3 / 2**18))
     publisher.publish({WEIGHT: weights(0) / 16}, quantize_like=reference)
     assert read_tensors(head.path())[MODULE + "weight_scale"] == 3 / 2**15
+    assert "change even if untrained" in publisher.last.warnings[0]
+
+
+def test_a_stream_is_told_once_that_fused_projections_get_one_scale(restarted, served):
+    reference, stored, plain = served("fp8_compressed"), {}, {}
+    for key, scale in (("q", 0.001), ("k", 0.003)):
+        plain[name := WEIGHT.replace("o_proj", f"{key}_proj")] = weights(0)
+        stored |= {name: (weights(0) / scale).to(torch.float8_e4m3fn), f"{name}_scale": torch.tensor(scale)}
+    save_file(stored, reference / "model.safetensors")
+    for publisher, count in ((first := restarted(), 1), (first, 0), (restarted(), 0)):
+        publisher.publish(plain, quantize_like=reference)
+        assert ["1 weight (model.layers.0.self_attn.q_" in each for each in publisher.last.warnings] == [True] * count
+
+
+@pytest.mark.parametrize("name", ["fp8", "int4"])
+def test_a_trainer_that_fake_quantizes_is_told_how_to_get_fresh_scales(
+    restarted, head, served, tmp_path, monkeypatch, caplog, name
+):
+    reference, trained = served(name), saved(tmp_path / "trained", weights(1))
+    for rule in ("", "", "fresh", "", "served"):
+        monkeypatch.setenv("PATCHSWARM_SCALES", rule)
+        restarted().publish(trained, quantize_like=reference)
+    files = [hashlib.sha256((head.path(n) / "model.safetensors").read_bytes()).hexdigest()[:16] for n in range(1, 6)]
+    assert files[0] == files[1] == files[4] != files[2] == files[3] == RELEASED[name]
+    assert caplog.text.count("PATCHSWARM_SCALES=fresh") == 1
+
+
+@pytest.mark.parametrize(("rule", "problem"), [("fresh", "needs square blocks"), ("new", "names no rule")])
+def test_a_rule_that_cannot_be_followed_is_refused(publisher, served, monkeypatch, rule, problem):
+    edit(reference := served("fp8_compressed"), weight_scale=torch.ones(128, 1))
+    monkeypatch.setenv("PATCHSWARM_SCALES", rule)
+    with pytest.raises(BadInputError, match=problem):
+        publisher.publish({WEIGHT: weights(0)}, quantize_like=reference)
+
+
+def test_the_daemon_is_asked_for_the_rule_until_a_publish_succeeds(publisher, head, served, tmp_path, monkeypatch):
+    reference, plain = served("fp8"), tmp_path / "plain"
+    head.failure = UnavailableError("the head has not learned the latest version yet")
+    with pytest.raises(UnavailableError):
+        publisher.publish(plain, quantize_like=reference)
+    head.client.publish(write_like(plain, tmp_path / "released", reference, Rule.FRESH), stream=STREAM)
+    publisher.publish(plain, quantize_like=reference)
+    monkeypatch.delattr(scaling, "describe_latest")
+    publisher.publish_async(plain, quantize_like=reference).result()
+    assert tensors_of(head.path(1)) == tensors_of(head.path(2)) == tensors_of(head.path(3))
 
 
 @pytest.mark.parametrize("name", RELEASED)
