@@ -82,6 +82,7 @@ def shards_of(tensors, rank, axis):
         (MATRIX, "a.weight_scale", (160, 2), BF16, (1, 128), groups({"group_size": 128}), None),
         (MATRIX, "a.weight_scale", (160, 1), BF16, (1, 256), groups({"block_structure": [128, 128]}), None),
         (MATRIX, "a.weight_scale", (160, 1), F32, (1, 256), {"quant_method": "fbgemm_fp8"}, "a.input_scale_ub"),
+        (MATRIX, "a.weight_scale", (160, 1), F32, (1, 256), {"quant_method": "w8a8_fp8"}, None),
         (("a.weight", (64, 64)), "a.weight_scale", (64,), F32, (1, 64), MODELOPT, None),
         (MATRIX, "a.weight_scale", (1,), BF16, (160, 256), COMPRESSED, "a.input_scale"),
         (("a.k_proj.weight", (8, 16)), "a.k_proj.weight_scale", (), F32, (8, 16), MODELOPT, "a.k_proj.k_bias"),
@@ -153,6 +154,19 @@ def test_transposed_stacks_are_split_also_if_one_is_square(tmp_path, hidden, inn
     stacks = {"experts.gate_up_proj": torch.cat([gate, up], 1).mT.contiguous(), "experts.down_proj": down}
     version = published(stacks, write(tmp_path / "served", stored, COMPRESSED, model_type="llama4"))
     assert all(torch.equal(version[name].float() * version[f"{name}_scale"], each) for name, each in plain.items())
+    reference = Reference(tmp_path / "served")
+    for name, stack in stacks.items():  # a rank may hold only the square one
+        parts = dict(reference.applied_to(export_of({name: stack})).quantization.source.tensors())
+        torch.testing.assert_close(parts, {key: plain[key] for key in plain if ("down" in key) == ("down" in name)})
+
+
+def test_the_refusal_of_a_stack_names_its_cause(tmp_path):
+    stored = {"experts.down_proj": torch.ones(2, 8, 8).to(U8), "experts.down_proj_scale": torch.ones(2, 8, 1).to(FP8)}
+    with pytest.raises(BadInputError, match="several global scales"):
+        Reference(write(tmp_path, stored | {"experts.down_proj_weight_scale_2": torch.ones(2)}, MODELOPT))
+    reference = Reference(write(tmp_path, stored | {"experts.down_proj_weight_scale_2": torch.ones(())}, MODELOPT))
+    with pytest.raises(BadTensorError, match="stacks its experts, but the trainer has them one by one"):
+        reference.applied_to(export_of({"experts.0.down_proj.weight": torch.ones(8, 16)}))
 
 
 @pytest.mark.parametrize(
