@@ -15,16 +15,12 @@ from .imitation import imitates
 from .lazy_library import LazyLibrary, definitions
 
 
-def install_lazily(sources, **stand_ins):
+def install(sources, **stand_ins):
     """Make FlashInfer and DeepGEMM importable. `sources` are the files of FlashInfer that most cases need."""
     tiling = {"block_scale_interleave": _tile_scales, "nvfp4_block_scale_interleave": _tile_scales}
     sys.meta_path.insert(0, LazyLibrary(Path(sources[0]).parent, tiling | stand_ins))
     for source in sources:
         definitions(Path(source))  # once, before the cases fork
-    _install_deep_gemm()
-
-
-def _install_deep_gemm():
     deep_gemm = {
         "align": lambda size, step: -(-size // step) * step,
         "fp8_gemm_nt": NotImplemented,  # vLLM looks for it
@@ -130,12 +126,6 @@ def _marlin_order(size_k, size_n, num_bits):
     places = torch.arange(size_k * size_n, dtype=torch.int32).view(-1, size_n, 32 // num_bits).mT
     tiles = places.reshape(size_k // 16, 2, 4, 2, size_n // 64, 4, 2, 8)
     return tiles.permute(0, 4, 7, 2, 5, *((3, 6, 1) if num_bits == 4 else (6, 3, 1))).flatten()
-
-
-@imitates("FP8 quantization")
-def to_fnuz(values, scale):
-    """The engines' kernel that quantizes with a given scale, on MI300."""
-    return (values.float() / scale).clamp(-224, 224).to(torch.float8_e4m3fnuz), scale
 
 
 @imitates("FlashInfer's scale tiling")

@@ -30,7 +30,8 @@ from patchswarm.daemon.engines.vllm import kernel_choice
 from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
 from .gpu_libraries import AllToAll, machete_prepack, marlin_repack, quantize_fp8, routed_tokens
-from .imitation import StartRefusedError
+from .imitation import StartRefusedError, imitates
+from .rescaling import dequantized
 
 LAYERS = "vllm.model_executor.layers"
 ARCHITECTURES = "Qwen3ForCausalLM", "Qwen3MoeForCausalLM", "GptOssForCausalLM", "DeepseekV3ForCausalLM"
@@ -42,7 +43,13 @@ OPERATORS = {
 }
 """As on a GPU, these are single operators to code that watches torch's dispatcher."""
 SPELLINGS = {each: each for each in ("FlashInfer", "DeepGEMM", "CUTLASS", "Triton", "torch", "emulation")}
-SPELLINGS |= {"UnquantizedMethod": "torch", "TrtLlm": "TRT-LLM", "CuteDsl": "CuTe DSL", r"\bOr\b": "or"}
+SPELLINGS |= {
+    "UnquantizedMethod": "torch",
+    "OAI": "OpenAI",
+    "TrtLlm": "TRT-LLM",
+    "CuteDsl": "CuTe DSL",
+    r"\bOr\b": "or",
+}
 MORI = SimpleNamespace(dispatch=lambda *args: (*args, None))
 DISPATCHERS = {
     "deepep_ht": ("deep_ep", lambda module: module.DeepEPHTPrepareAndFinalize(AllToAll(), 1, 1, 0)),
@@ -106,11 +113,12 @@ def layout(case):
 
 
 def _on_host():
-    """Keep tensors in host memory."""
+    """Keep tensors, and what a load computes with them, on the host."""
     convert = quant_utils.convert_packed_uint4b8_to_signed_int4_inplace  # plain torch that insists on a GPU
     return _patched(
         {
             f"{convert.__module__}.{convert.__name__}": mock.patch("torch.Tensor.is_cuda", new=True)(convert),
+            f"{LAYERS}.quantization.fp8.Fp8LinearMethod.apply": _multiply,
             "torch.empty": _without_cuda(torch.empty),
             "torch.zeros": _without_cuda(torch.zeros),
             "torch.Tensor.cuda": lambda tensor: tensor,
@@ -118,6 +126,13 @@ def _on_host():
             "torch.accelerator.max_memory_allocated": lambda: 0,
         }
     )
+
+
+@imitates("Block FP8 matrix product")
+def _multiply(_, layer, inputs, bias):
+    """MLA dequantizes its projection by applying it to the identity matrix."""
+    assert (bias, layer.weight.dtype) == (None, torch.float8_e4m3fn)
+    return (inputs.float() @ dequantized(dict(layer.named_parameters()), "weight").float().T).to(inputs.dtype)
 
 
 def _without_cuda(create):
@@ -174,8 +189,9 @@ def kernels(model):
 
 def _short(name):
     """Leave out of a class's name what the table's row already says."""
+    name = name.replace("FlashInferExperts", "FlashInferCutlass")
     name = re.sub(r"(?i)Linear|Kernel|Experts|Monolithic|Modular|(Mx|Nv)?(Fp[48]|Int4)|Bf16|W.A16|Sm90", "", name)
-    name = re.sub(r"(Dynamic)?Block|Quantization|Scaled", "", name)
+    name = re.sub(r"(Dynamic)?Block|Quantization|Scaled|Indexed|OCP_MX", "", name)
     for word, spelling in SPELLINGS.items():
         name = re.sub(f"(?i){word}", f" {spelling} ", name)
     return " ".join(name.split())

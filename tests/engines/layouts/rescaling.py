@@ -17,11 +17,11 @@ def differences(engine, model, folder):
     kept = dict(model.named_parameters())
     weights = [name for name, each in kept.items() if each.dtype == torch.float8_e4m3fn]
     rescaled = [name for name in weights if not torch.equal(kept[name].float(), plain[name].float())]
-    wrong = [name for name in rescaled if not _values(kept, name).allclose(_values(plain, name), 0, _ROUNDING)]
+    wrong = [name for name in rescaled if not dequantized(kept, name).allclose(dequantized(plain, name), 0, _ROUNDING)]
     return rescaled, wrong
 
 
-def _values(parameters, name):
+def dequantized(parameters, name):
     weight, scales = parameters[name].data, parameters[f"{name}_scale_inv"].data
     if scales.dtype == torch.int32:  # each row has its own exponents
         exponents = scales[..., None] >> torch.arange(0, 32, 8) & 255

@@ -51,10 +51,10 @@ def install(gpu, sources):
         torch.version.cuda, torch.version.hip = None, "7.2.0"
         os.environ.update(ROCM_IMAGE)
     else:
-        gpu_libraries.install_lazily(sources["flashinfer"], **_flashinfer_answers((major, minor)))
+        gpu_libraries.install(sources["flashinfer"], **_flashinfer_answers((major, minor)))
         for module in ("deep_gemm", "deep_gemm.utils.layout"):
-            _Libraries.exec_module(sys.modules[module])
-    sys.meta_path.insert(0, _Libraries(ROCM_LIBRARIES if gpu == "mi300" else CUDA_LIBRARIES))
+            Libraries.exec_module(sys.modules[module])
+    sys.meta_path.insert(0, Libraries(ROCM_LIBRARIES if gpu == "mi300" else CUDA_LIBRARIES))
     importlib.import_module("sgl_kernel.scalar_type").scalar_types = _scalar_types()
     for maker in ("nv", "amd"):  # these run the driver's tools
         mock.patch(f"sglang.srt.utils.device.get_{maker}gpu_memory_capacity", return_value=gib << 10).start()
@@ -106,7 +106,7 @@ class _Name(type):
         raise NotImplementedError(f"{cls.__name__} is not imitated")
 
 
-class _Libraries:
+class Libraries:
     """Imports any module of these libraries."""
 
     def __init__(self, names):

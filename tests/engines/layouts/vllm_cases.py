@@ -17,6 +17,7 @@ CASES = [
     _case("bf16_odd", "b200"),
     _case("bf16", "h100", family="gpt_oss"),
     *(_case("fp8", gpu, family=MLA) for gpu in ("h100", "b200")),
+    _case("fp8_rounded", "b200", family=MLA),
     _case("fp8_tensor", "mi300"),
     *(_case(each, gpu) for each in ("fp8_static", "fp8_static_modelopt") for gpu in ("h100", "b200")),
     *(_case(each, "b200") for each in ("nvfp4_recomputed", "nvfp4_unshared")),
@@ -52,7 +53,7 @@ REFUSED = {
 UNPATCHED = {
     "fp8 b200 .*deep_gemm": ([0.75] * 2, 48, "Publish power-of-two FP8 scales"),
     "fp8 h100 .*E8M0=1": ([0.12] * 2, 16, "Publish power-of-two FP8 scales"),
-    "fp8_online": ([0.93] * 2, 32, "quantizes these weights while it loads"),
+    "fp8_online": ([0.93] * 2, 34, "quantizes these weights while it loads"),
     "fp8_static": ([0, 0], 24, "keep them the same"),  # the experts' input scales
     "fp8_tensor ": ([0.84] * 2, 60, "Publish with quantize_like"),
     "mxfp8_modelopt mi300 qwen3$": ([0.72] * 2, 28, "transforms these values"),  # vLLM dequantizes them at the load

@@ -12,7 +12,7 @@ import triton
 from triton.backends.compiler import GPUTarget
 
 from . import gpu_libraries, humming_library
-from .sglang_device import _Libraries
+from .sglang_device import Libraries
 
 DEVICES = {
     "a100": ("NVIDIA A100-SXM4-80GB", 80, 108),
@@ -45,12 +45,12 @@ def install(gpu, sources):
     sys.modules.update({f"vllm.{each}": types.ModuleType(each) for each in _EXTENSIONS})
     for query, least in _BUILT_FOR.items():
         setattr(torch.ops._C, query, lambda capability, least=least: not is_amd and capability >= least)
-    if is_amd:  # only a forward pass calls Quark, and vLLM uses AITER only if it is told to
-        sys.meta_path.append(_Libraries(["quark"]))
+    if is_amd:  # only a forward pass calls these, and vLLM uses AITER only if it is told to
+        sys.meta_path.append(Libraries(["quark", "flash_attn"]))
     else:
-        gpu_libraries.install_lazily(sources["flashinfer"], get_compute_capability=lambda _: (major, minor))
+        gpu_libraries.install(sources["flashinfer"], get_compute_capability=lambda _: (major, minor))
         humming_library.install(sources["humming"], capability)
-        sys.meta_path.append(_Libraries(["cutlass", "cuda", "quack"]))  # they compile kernels for a forward pass
+        sys.meta_path.append(Libraries(["cutlass", "cuda", "quack"]))  # they compile kernels for a forward pass
         os.environ["VLLM_HAS_FLASHINFER_CUBIN"] = "1"  # vLLM would otherwise ask NVIDIA's server for them
 
     os.environ["VLLM_TARGET_DEVICE"] = "rocm" if is_amd else "cuda"
@@ -58,7 +58,7 @@ def install(gpu, sources):
     platform = module.RocmPlatform if is_amd else module.NonNvmlCudaPlatform
     platform.device_type, platform.dist_backend = "cpu", "gloo"
     platform.get_device_name = staticmethod(lambda *_, **__: name)
-    platform.device_count = staticmethod(lambda: 8)
+    platform.device_count = staticmethod(lambda: 64)
     platform.is_pin_memory_available = staticmethod(lambda: False)
     assert sys.modules["vllm.platforms"]._current_platform is None, "vLLM has looked for its device already"
     sys.modules["vllm.platforms"]._current_platform = platform()
