@@ -226,6 +226,8 @@ def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_o
     for version, gather in enumerate((False, True), 1):
         for result in four.run(jobs.restart_with_columns, "rotated", plain, quantize_like=served, gather=gather):
             assert (result.version, sum("are unrelated" in each for each in result.warnings)) == (version, 1)
+    for result in four.run(jobs.restart_with_columns, "unchecked", plain, quantize_like=served, as_released=True):
+        assert "not checked for smoothing or rotation, because a rank runs release 0.4.0" in result.warnings[0]
 
 
 def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):
