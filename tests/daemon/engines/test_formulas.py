@@ -3,6 +3,7 @@
 tests/engines/test_layouts.py runs the engines' own code for NVFP4.
 """
 
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -186,6 +187,29 @@ def test_sglang_gets_back_what_marlin_has_renamed_and_deleted_in_block_fp8():
     old = reload._unpack(layer, {"weight_scale": converted.data})
     assert {name: each.shape for name, each in layer.named_parameters()} == {"weight_scale_inv": (2, 2)}
     assert (layer.input_scale, old["weight_scale"].data_ptr()) == (None, converted.data_ptr())
+
+
+@pytest.mark.parametrize(("loaded", "held"), [(None, 1), (3, 6)])
+def test_sglang_doubles_kv_scales_for_fnuz_only_if_the_reload_wrote_them(monkeypatch, loaded, held):
+    layer = torch.nn.Module()
+    layer.k_scale, layer.v_scale = (torch.nn.Parameter(torch.ones(()), requires_grad=False) for _ in range(2))
+
+    class Loader:
+        def restore_weights_before_loading(*_):
+            pass
+
+        def postprocess_weights(*_):
+            for module, _method in loader._modules_with_quant_method(layer):
+                module.k_scale *= 2
+
+    loader = SimpleNamespace(DefaultModelLoader=Loader, _modules_with_quant_method=lambda _: [(layer, None)])
+    monkeypatch.setitem(sys.modules, "sglang.srt.model_loader", SimpleNamespace(loader=loader))
+    with reload._corrected_reload((), ()):
+        Loader.restore_weights_before_loading(layer, "cpu")
+        if loaded:
+            layer.k_scale.fill_(loaded)
+        Loader.postprocess_weights(layer, "cpu")
+    assert layer.k_scale == held
 
 
 def repacked(convert, tensors):

@@ -123,7 +123,8 @@ def _method(module):
 
 
 def _expert_kernel(method):
-    return (getattr(method, "_aiter_runner", None) or method.runner).runner_backend.value
+    runner = getattr(method, "_aiter_runner", None) or method.runner  # some methods call their kernel without one
+    return runner.runner_backend.value if runner else _launch.arguments.moe_runner_backend
 
 
 def _linear_kernel(module):

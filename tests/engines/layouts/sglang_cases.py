@@ -48,7 +48,7 @@ _REFUSED_ON_MI300 = {
 _RELOADING = {
     _case("mxfp4_stacked", "a100", "gpt_oss"): (0.52, 8, "--moe-runner-backend"),  # Triton gets the experts in BF16
     _case("fp8", "b200", moe_a2a="deepep"): (0.75, 48, _ROUNDED),
-    _case("fp8_mixed", "b200", MLA, **DEEP_GEMM): (0.62, 0, _ROUNDED),  # a `kv_b_proj` is patched beside a reload
+    _case("fp8_mixed", "b200", MLA, **DEEP_GEMM): (0.62, 40, _ROUNDED),  # a `kv_b_proj` is patched beside a reload
     _case("fp8_tensor", "mi300"): (0.84, 60, "Publish with quantize_like"),
     _case("fp8_tensor_like", "mi300"): (0.37, 24, _MERGED),  # a scale changes in one layer's experts
     _case("fp8_static", "mi300"): (0.37, 40, _MERGED),
@@ -63,6 +63,8 @@ def expectations(case):
         return {"refused": _REFUSED_ON_MI300[case.format]}, None
     if case.format == "mxfp8" and case.gpu != "b200":
         return {"refused": "Minimum capability: 100"}, None
+    if (case.format, case.gpu) == ("fp8_static_modelopt", "a100"):
+        return {"refused": "Minimum capability: 89"}, None
     is_quantized = "bf16" not in case.format
     own = {"fnuz": is_quantized and case.gpu == "mi300", "scales_changed": is_quantized}
     own["reload_keeps_tokens"] = bool(case.dispatcher)

@@ -97,7 +97,7 @@ def _cell(case, result):
     text = f"{experts}; dense {linear}" if case.flags and experts and linear not in {"", experts} else experts or linear
     if result["patched"] < 1:
         text += f", **{math.floor(result['patched'] * 100)}%**"
-    notes = [f"Chosen by the plugin: `{each}`" for each in result["chosen"]]
+    notes = [f"Chosen by patchswarm: `{each}`" for each in result["chosen"]]
     return Cell(text, tuple(sorted(notes + [f"Imitated: {each}" for each in result["imitated"]])))
 
 
