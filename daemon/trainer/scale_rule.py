@@ -19,11 +19,10 @@ from ...protocol.wire.layout import Layout, Role
 from ..client.client import Client
 from ..client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
 from ..errors import BadInputError
-from .sharded.sender import ALIGNMENT
 from .tensors.description import METADATA, Export
 from .tensors.shard_writer import SHARD_BYTES
 from .transport.channel import Channel, NoChannelError
-from .transport.checkpoint import plan_checkpoint
+from .transport.checkpoint import ALIGNMENT, plan_checkpoint
 from .transport.messages import NO_JOB, Describe, Described
 
 _KEY: Final = "patchswarm_scales"

@@ -38,14 +38,14 @@ from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
 from ..transport import messages
 from ..transport.channel import Channel, NoChannelError
-from ..transport.checkpoint import plan_checkpoint
+from ..transport.checkpoint import ALIGNMENT, plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .handover import hand_over
 from .parts import Parts
 from .recovery import Recovery
 from .schedule import RankInventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
-from .sender import ALIGNMENT, Sender, SendPlan
+from .sender import Sender, SendPlan
 
 T = TypeVar("T")
 

@@ -10,12 +10,10 @@ from ....protocol.wire.layout import Layout, Role
 from ...client.schemas import PublishProgress
 from ..tensors.arrays import Raw, Reader, Spec
 from ..transport.channel import Channel
+from ..transport.checkpoint import ALIGNMENT
 from ..transport.messages import Encoded, Filled, Freed, Start
 from ..transport.ranges import copy_range
 from .assignment import Piece
-
-ALIGNMENT: Final = 1024
-"""The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""
 
 _BYTES: Final = Spec("U8", (), 1, 1)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from ....protocol.dtypes import Kind
 from ....protocol.safetensors import LENGTH_BYTES, frame_header
@@ -13,6 +14,9 @@ from ..ranks import INDEX_NAME, shard_index, shard_name
 from ..tensors.arrays import Spec
 from ..tensors.description import Export
 from ..tensors.shard_writer import header_of, plan
+
+ALIGNMENT: Final = 1024
+"""The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""
 
 
 @dataclass(frozen=True)
