@@ -42,7 +42,8 @@ def problem(case, result):
     wrong = {key: result[key] for key in expected if result[key] != expected[key]}
     if case in defaults(case.engine) and case.gpu in ("h100", "b200") and result["patched"] < 0.99:
         wrong["patched"] = result["patched"]
-    if result.get("rescaled_without_plugin") == [] and case.engine == "vllm" and case.gpu in ("h100", "b200"):
+    rescales = case.gpu == "b200" or (case.engine, case.gpu) == ("vllm", "h100")
+    if rescales and result.get("rescaled_without_plugin") == []:
         wrong["rescaled_without_plugin"] = "nothing, so the case tests nothing"
     texts = result["warnings"] + result["causes"]
     if [remedy in text for text in texts] != [True, True] if remedy else texts:
