@@ -1,6 +1,5 @@
 """Each reloaded tensor has its true cause, and what a forward pass leaves behind is none."""
 
-
 import pytest
 
 torch = pytest.importorskip("torch")
