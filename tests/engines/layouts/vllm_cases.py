@@ -69,7 +69,7 @@ UNPATCHED = {
 
 
 def expectations(case):
-    """Return how a case's result differs from that of one that is wholly patched, and a part of its cause of reloads."""
+    """Return how a case's result differs from a wholly patched one, and a part of its cause of reloads."""
     if refusal := _first(REFUSED, case):
         return {"refused": refusal}, None
     reloaded, unchecked, remedy = _first(UNPATCHED, case) or ([0, 0], 0, None)
