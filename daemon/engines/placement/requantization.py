@@ -9,7 +9,6 @@ loses bits, which a relative delta would need, unless the parts already share th
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -41,7 +40,6 @@ def are_rounded(scales: object) -> bool:
 def unless_rounded(requantize: Callable[..., None]) -> Callable[..., None]:
     """Wrap a function that requantizes a weight and its scales in place, so that it skips powers of two."""
 
-    @functools.wraps(requantize)
     def call(*args: Any, **kwargs: Any) -> None:
         if len(args) < 2 or not are_rounded(args[1]):
             requantize(*args, **kwargs)
