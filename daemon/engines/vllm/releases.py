@@ -73,8 +73,8 @@ def model_refusal(model: Any) -> str:
                 module.validate_weight_reload()
     except RuntimeError as error:
         return str(error)
-    if not reloads_parts(model) and (problem := _direct_problem(model)):
-        return f"{problem}; leave out VLLM_RELOAD_MODE=direct"
+    if not reloads_parts(model) and (direct := _direct_problem(model)):
+        return f"{direct}; leave out VLLM_RELOAD_MODE=direct"
     return ""
 
 
