@@ -17,8 +17,11 @@ from ..tensors.arrays import Spec, planned_spec, shared_spec
 from ..tensors.description import Export, Group, View
 from .blocks import as_torch
 
-_PROJECTIONS: Final = {"gate_up_proj": [("gate_proj", "up_proj"), ("w1", "w3")], "down_proj": [("down_proj",), ("w2",)]}
-_OUTPUT_AXES: Final = {"llama4": (2, 1), "qwen3_vl_moe": (1, 2)}
+_PROJECTIONS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
+    "gate_up_proj": [("gate_proj", "up_proj"), ("w1", "w3")],
+    "down_proj": [("down_proj",), ("w2",)],
+}
+_OUTPUT_AXES: Final[Mapping[str, tuple[int, ...]]] = {"llama4": (2, 1), "qwen3_vl_moe": (1, 2)}
 """The models whose stacks may be (experts, inputs, outputs). The axis that transformers uses comes first."""
 _STACKING: Final = frozenset({"MergeModulelist", "Concatenate"})
 """The operations of transformers that leave each loaded tensor's elements in their order."""

@@ -52,7 +52,9 @@ def dequantized(weight: Weight, stored: Mapping[str, Stored], shape: tuple[int, 
     """Return a box of a served weight that has this unquantized shape, in FP32. Raises BadInputError."""
     form, rows = weight.format, weight.matrix(shape).rows(box.start[0], box.stop[0])
     packed = rows.blocks((1, form.packing))
-    values = form.decoded_values(_read_box(stored, weight.values, packed.stop[1], packed))[box.within(rows)]
+    values: torch.Tensor = form.decoded_values(_read_box(stored, weight.values, packed.stop[1], packed))[
+        box.within(rows)
+    ]
     if weight.scales is not None:
         row, column = (
             torch.arange(first, end, device="cpu") // side - first // side
@@ -61,7 +63,7 @@ def dequantized(weight: Weight, stored: Mapping[str, Stored], shape: tuple[int, 
         values = values * form.decoded_scales(ServedTensors(stored).scales(weight, shape, box))[row][:, column]
     if (scale := weight.global_scale) is None:
         return values
-    own = float(_read_box(stored, scale.name, 1, Box.whole((1, 1))))  # `scale.value` is that of its family
+    own = float(_read_box(stored, scale.name, 1, Box.whole((1, 1))))  # `scale` has the value of its family
     return values / own if scale.divides else values * own
 
 
