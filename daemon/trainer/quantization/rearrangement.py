@@ -17,7 +17,7 @@ from ..tensors.arrays import Spec, planned_spec, shared_spec
 from ..tensors.description import Export, Group, View
 from .blocks import as_torch
 
-_PROJECTIONS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
+_PROJECTIONS: Final[Mapping[str, list[tuple[str, ...]]]] = {
     "gate_up_proj": [("gate_proj", "up_proj"), ("w1", "w3")],
     "down_proj": [("down_proj",), ("w2",)],
 }
