@@ -112,6 +112,17 @@ def quantize_fp8(output, values, scale, *_):
     output.copy_((values.float() * (1 / scale)).clamp(-limit, limit))
 
 
+@imitates("FP8 quantization")
+def quantize_tokens(output, values, scales, _):
+    quantize_fp8(output, values, scales.copy_(values.float().abs().amax(-1, keepdim=True) / 448))
+
+
+@imitates("CUTLASS's matrix product")
+def scaled_product(output, left, right, left_scales, right_scales, _):
+    """vLLM dequantizes some of MLA's weights by multiplying them with the identity."""
+    output.copy_(left.float() @ right.float() * left_scales.view(-1, 1) * right_scales.view(1, -1))
+
+
 @imitates("Marlin's repacking")
 def marlin_repack(b_q_weight, size_k, size_n, num_bits, **_):
     """Marlin's tiles of 16 inputs and 64 outputs, in the order in which a warp's threads read them."""

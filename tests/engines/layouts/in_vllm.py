@@ -29,7 +29,15 @@ from patchswarm.daemon.engines import vllm_plugin
 from patchswarm.daemon.engines.vllm import kernel_choice
 from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
-from .gpu_libraries import AllToAll, machete_prepack, marlin_repack, quantize_fp8, routed_tokens
+from .gpu_libraries import (
+    AllToAll,
+    machete_prepack,
+    marlin_repack,
+    quantize_fp8,
+    quantize_tokens,
+    routed_tokens,
+    scaled_product,
+)
 from .imitation import StartRefusedError, imitates
 from .rescaling import dequantized
 
@@ -39,6 +47,8 @@ OPERATORS = {
     "gptq_marlin_repack(Tensor weight, int size_k, int size_n, int num_bits) -> Tensor": marlin_repack,
     "machete_prepack_B(Tensor weight, ScalarType a, int b, ScalarType? scales) -> Tensor": machete_prepack,
     "static_scaled_fp8_quant(Tensor! output, Tensor values, Tensor scale, int[]? group) -> ()": quantize_fp8,
+    "dynamic_per_token_scaled_fp8_quant(Tensor! output, Tensor x, Tensor! scales, Tensor? top) -> ()": quantize_tokens,
+    "cutlass_scaled_mm(Tensor! output, Tensor a, Tensor b, Tensor sa, Tensor sb, Tensor? bias) -> ()": scaled_product,
     "silu_and_mul(Tensor! output, Tensor values) -> ()": mock.Mock(side_effect=AssertionError),  # only looked up
 }
 """As on a GPU, these are single operators to code that watches torch's dispatcher."""

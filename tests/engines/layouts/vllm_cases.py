@@ -18,6 +18,7 @@ CASES = [
     _case("bf16", "h100", family="gpt_oss"),
     *(_case("fp8", gpu, family=MLA) for gpu in ("h100", "b200")),
     _case("fp8_rounded", "b200", family=MLA),
+    *(_case(each, "h100", family=MLA) for each in ("fp8_channel", "fp8_static")),
     _case("fp8_tensor", "mi300"),
     *(_case(each, gpu) for each in ("fp8_static", "fp8_static_modelopt") for gpu in ("h100", "b200")),
     *(_case(each, "b200") for each in ("nvfp4_recomputed", "nvfp4_unshared")),
@@ -54,7 +55,8 @@ UNPATCHED = {
     "fp8 b200 .*deep_gemm": ([0.75] * 2, 48, "Publish power-of-two FP8 scales"),
     "fp8 h100 .*E8M0=1": ([0.12] * 2, 16, "Publish power-of-two FP8 scales"),
     "fp8_online": ([0.93] * 2, 34, "quantizes these weights while it loads"),
-    "fp8_static": ([0, 0], 24, "keep them the same"),  # the experts' input scales
+    f"fp8_static .*{MLA}": ([0, 0], 12, "keep them the same"),  # the experts' input scales
+    "fp8_static": ([0, 0], 24, "keep them the same"),
     "fp8_tensor ": ([0.84] * 2, 60, "Publish with quantize_like"),
     "mxfp8_modelopt mi300 qwen3$": ([0.72] * 2, 28, "transforms these values"),  # vLLM dequantizes them at the load
     "mxfp8_modelopt mi300": ([0.87] * 2, 64, "transforms these values"),
