@@ -19,6 +19,7 @@ from ...storage.errors import StorageError
 from ..client.engine_settings import Declarable
 from ..config.sizing import is_on_disk
 from ..config.units import format_size
+from ..engines.plugin_protocol import CHOSE
 from ..errors import BadInputError, DaemonError, Exit, UnreachableError
 from ..runtime.signals import on_stop
 from ..runtime.threads import first
@@ -125,11 +126,19 @@ async def _check(settings: Settings, folder: Path, progress: _Progress) -> tuple
             report.verdict, code = "passed", Exit.OK
         finally:
             with contextlib.suppress(OSError):  # nothing has started
+                report.notes += _choices(cluster.log)
                 if report.verdict != "passed":
                     cluster.log.chmod(0o600)
                     kept = cluster.log.rename(f"{folder}.log")
                     progress.say(f"The log is kept in {kept}. It may hold the engine's keys.")
     return report, code
+
+
+def _choices(log: Path) -> list[str]:
+    """Return the plugin's choices of kernels. Every rank logs them at each start."""
+    with log.open(errors="replace") as lines:
+        found = dict.fromkeys(line.split(CHOSE)[1].strip() for line in lines if CHOSE in line)
+    return [f"The plugin chose {each}." for each in found]
 
 
 def _cancel_on_signals(progress: _Progress) -> None:

@@ -15,6 +15,8 @@ METHOD: Final = "patchswarm_v1"
 UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which takes a version's files"
 DIFFERS: Final = "differs from the checkpoint after the delta"
 """The text by which gateways and plugins before 0.4 mean `ErrorKind.FILES_DIFFER`."""
+CHOSE: Final = "patchswarm: chose"
+"""The start of a worker's log line about a kernel that replaces the engine's default. `check` reports these."""
 
 
 class ErrorKind(StrEnum):

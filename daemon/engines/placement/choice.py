@@ -17,6 +17,8 @@ import torch
 
 from ...errors import BadInputError
 from ..checkpoint import Format, MappedCheckpoint
+from ..plugin_protocol import CHOSE
+from .requantization import are_rounded
 
 REQUANTIZES: Final = (
     "DeepGEMM would requantize this checkpoint, whose FP8 scales are not powers of two, and each update would reload "
@@ -40,7 +42,7 @@ def announce(choices: Iterable[Choice]) -> list[Choice]:
     """Log each choice as it is made, and return them all. The engines hide other packages' logs below warnings."""
     made = []
     for choice in choices:
-        logging.getLogger(__name__).warning("patchswarm: chose %s, because %s", *choice)
+        logging.getLogger(__name__).warning("%s %s, because %s", CHOSE, *choice)
         made.append(choice)
     return made
 
@@ -69,7 +71,7 @@ def has_unrounded_scales(path: str, model_config: Any, *, drafts: bool) -> bool:
             names = [name for name in names if drafts or not _is_draft(name, layers)]
             count = min(len(names), _SAMPLES)
             sample = (checkpoint[names[index * len(names) // count]] for index in range(count))
-            return any(torch.frexp(each.float()).mantissa.gt(0.5).any() for each in sample)
+            return not all(map(are_rounded, sample))
     blocks = (each["weights"].get("block_structure") for each in groups_of(model_config))
     return [_BLOCK, _BLOCK] in (scheme_of(model_config).get("weight_block_size"), *blocks)
 
@@ -94,8 +96,9 @@ def _is_block_scale(name: str, formats: Mapping[str, Format]) -> bool:
         return False
     (dtype, shape), sizes = formats[name], weight[1]
     blocks = prod(sizes[:-2]) * prod(-(-size // _BLOCK) for size in sizes[-2:])
+    is_wide = dtype.is_floating_point and dtype.itemsize > 1
     per_channel = shape == (*sizes[:-1], 1)  # with 16,384 columns, there are as many rows as blocks
-    return dtype.itemsize > 1 and len(shape) > 1 and prod(shape) == blocks and not per_channel
+    return is_wide and len(shape) > 1 and prod(shape) == blocks and not per_channel
 
 
 def _is_draft(name: str, layers: int) -> bool:

@@ -15,6 +15,7 @@ for name in ("command", "model", "--port", "--fault", "--api-key"):
     parser.add_argument(name)
 given = parser.parse_known_args()[0]
 if given.fault == "start":
+    print(*(f"(Worker {rank}) patchswarm: chose A, because B" for rank in (0, 1)), sep="\n", file=sys.stderr)
     sys.exit(f"ValueError: no kernel for {given.model}/config.json with {given.api_key}")
 sys.path.insert(0, str(Path(__file__).parents[2]))
 

@@ -124,6 +124,7 @@ def test_an_engine_that_does_not_start_gives_its_error_and_leaves_the_log(check)
     code, report = check.report("start")
     assert (code, report["verdict"]) == (12, "incomplete")
     assert "ValueError: no kernel for" in report["problem"]
+    assert report["notes"] == ["The plugin chose A, because B."]
     (log,) = check.work.iterdir()
     assert (KEY in log.read_text(), log.stat().st_mode & 0o777) == (True, 0o600)
 
