@@ -23,7 +23,7 @@ from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, model_options, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
-from .engine_support import Support, find_support
+from .engine_support import Support, find_support, may_have_hopper
 from .placement import Placement, is_on
 from .processes import child_environment
 
@@ -154,10 +154,16 @@ class EngineCommand:
         if self._support.chooses_kernels:
             return self
         needed = needed_variables(self._support.release, folder)
-        if added := {name: value for name, value in needed.items() if name not in os.environ}:
-            why = "the default fails on Humming's kernels, which this release's plugin would avoid"
-            _log.warning("changing how vLLM reloads", reason=why, **added)
+        added = {name: value for name, value in needed.items() if name not in os.environ}
+        if not (added and self._may_run_humming()):  # vLLM's layerwise reload leaves a second copy of experts' scales
+            return self
+        why = "the default fails on Humming's kernels, which this release's plugin would avoid"
+        _log.warning("changing how vLLM reloads", reason=why, **added)
         return replace(self, variables={**self.variables, **added})
+
+    def _may_run_humming(self) -> bool:
+        backends = {"".join(self._given.get(name, ["auto"])) for name in ("moe-backend", "linear-backend")}
+        return "humming" in backends or ("auto" in backends and may_have_hopper())
 
     @cached_property
     def _given(self) -> dict[str, list[str]]:

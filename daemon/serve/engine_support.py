@@ -88,6 +88,15 @@ def find_support(kind: str, program: Path, environment: Mapping[str, str]) -> Su
     return _judge(found, supported, route)
 
 
+def may_have_hopper() -> bool:
+    """Return False if the driver lists only other GPUs. It blocks for a moment."""
+    query = ["nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader"]
+    try:
+        return b"9.0" in subprocess.run(query, capture_output=True, timeout=_PROBE_S, check=True).stdout.split()  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
+        return True
+
+
 def _judge(found: _Found, supported: ReleaseRange, route: str) -> Support:
     result = partial(Support, found.release, found.plugin, deltas=False, chooses_kernels=found.has_choice)
     engine, series = f"{supported.engine} {found.release}", numbers(found.release)[:2]

@@ -37,9 +37,11 @@ def needed_variables(release: str, folder: Path) -> dict[str, str]:
 
     On Hopper it takes Humming for INT4 and NVFP4. The direct reload, its default from 0.35, fails on that.
     """
-    texts = (each.read_text(errors="replace") for each in map(folder.joinpath, _CONFIGS) if each.is_file())
-    fails = numbers(release) >= (0, 35) and any(map(_PACKED.search, texts))
-    return {"VLLM_RELOAD_MODE": "layerwise"} if fails else {}
+    for name in _CONFIGS if numbers(release) >= (0, 35) else ():
+        with contextlib.suppress(OSError):  # the engine reports a config that it cannot read
+            if _PACKED.search((folder / name).read_text(errors="replace")):
+                return {"VLLM_RELOAD_MODE": "layerwise"}
+    return {}
 
 
 @contextlib.contextmanager

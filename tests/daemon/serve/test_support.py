@@ -104,6 +104,7 @@ def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(
 def test_four_bits_reload_layerwise_if_no_plugin_chooses_kernels(tmp_path, monkeypatch, scheme, chooses, own, mode):
     command = installed(tmp_path, "vllm", "0.36.0")
     (tmp_path / "config.json").write_text(f'{{"quantization_config": {{{scheme}}}}}')
+    monkeypatch.setenv("PATH", str(tmp_path))  # without nvidia-smi
     if chooses:
         (tmp_path / "patchswarm/daemon/engines/vllm/kernel_choice").mkdir(parents=True)
     if own:
@@ -111,6 +112,24 @@ def test_four_bits_reload_layerwise_if_no_plugin_chooses_kernels(tmp_path, monke
     with capture_logs() as lines:
         assert command.loading(tmp_path).declaring({}).environment().get("VLLM_RELOAD_MODE") == mode
     assert len(lines) == (mode == "layerwise")
+
+
+@pytest.mark.parametrize(
+    ("capability", "own", "mode"),
+    [
+        ("9.0", [], "layerwise"),
+        ("9.0", ["--moe-backend=marlin", "--linear-backend=marlin"], None),
+        ("10.0", [], None),
+        ("10.0", ["--moe-backend=humming"], "layerwise"),
+    ],
+)
+def test_the_direct_reload_stays_where_humming_does_not_run(tmp_path, monkeypatch, capability, own, mode):
+    command = installed(tmp_path, "vllm", "0.36.0", arguments=own)
+    (tmp_path / "hf_quant_config.json").write_text('{"quant_algo": "NVFP4"}')
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho {capability}\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert command.loading(tmp_path).environment().get("VLLM_RELOAD_MODE") == mode
 
 
 @pytest.mark.parametrize(
