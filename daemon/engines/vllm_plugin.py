@@ -49,10 +49,9 @@ def _extend_workers() -> None:
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
     if not hasattr(WorkerWrapperBase, METHOD):
-        for name in () if _too_old() else (*_WRITING, "sleep", "discard", "wake_up"):
-            setattr(WorkerWrapperBase, name, _watched(name, getattr(WorkerWrapperBase, name, None)))
-        for name in () if _too_old() else ("load_model",):
-            setattr(WorkerWrapperBase, name, _choosing(getattr(WorkerWrapperBase, name, None)))
+        for name in () if _too_old() else (*_WRITING, "sleep", "discard", "wake_up", "load_model"):
+            own = getattr(WorkerWrapperBase, name, None)
+            setattr(WorkerWrapperBase, name, _choosing(own) if name == "load_model" else _watched(name, own))
         setattr(WorkerWrapperBase, METHOD, _handle)
 
 

@@ -62,7 +62,8 @@ def _fp8_linears(model_config: Any) -> list[Choice]:
 
     if not (deep_gemm_wrapper.DEEPGEMM_SCALE_UE8M0 and fp8_utils.get_fp8_gemm_runner_backend().is_auto()):
         return []
-    if _DEEP_GEMM in os.environ or _always_rounds(model_config):
+    # A draft follows its target. Under another architecture's name, it may run the target's code that packs scales.
+    if model_config.is_draft_model or _DEEP_GEMM in os.environ or _always_rounds(model_config):
         return []
     if not has_unrounded_scales(model_config.model_path, model_config, drafts=bool(get_spec().speculative_algorithm)):
         return []

@@ -1,6 +1,6 @@
 """Make vLLM's reloads correct for layers that run on Humming's kernels.
 
-vLLM's direct reload converts such a layer's parameters a second time, so only the layerwise one works. Humming also
+In several formats, vLLM's direct reload converts such a layer a second time, so the layerwise one is used. Humming
 picks a variant of its kernel by the weights' values, while CUDA graphs keep the variant that they have captured.
 """
 
@@ -10,12 +10,17 @@ import contextlib
 import importlib
 from typing import Any, Final
 
+from ..placement.module_state import held_tensors
+
 UNSUITED: Final = (
     "Humming's layouts depend on the weights' values and vLLM's direct reload fails on them; "
     "to keep it, give --moe-backend humming or --linear-backend humming"
 )
 _VARIANT: Final = ("b_dtype", "bs_dtype", "weight_scale_type", "weight_scale_2_type", "use_fused_e8m0_scale")
 """The fields of Humming's `LayerConfig` that the weights' values can decide."""
+_FP8_PER_CHANNEL: Final = frozenset({"float8e4m3", "WeightScaleType.CHANNEL"})
+"""This variant is a default on Ampere, and it survives a direct reload."""
+_KERNEL_DEPTH: Final = 6
 
 
 def keep_integers() -> None:
@@ -39,12 +44,17 @@ def variants(model: Any) -> dict[str, list[str]]:
     return found
 
 
+def locks(model: Any) -> list[Any]:
+    """Return the kernels' locks, which must stay allocated. A reload replaces them, but CUDA graphs still use them."""
+    return [each for key, each in held_tensors(model, _KERNEL_DEPTH).items() if key.attribute.endswith(".locks")]
+
+
 def refusal(model: Any, *, layerwise: bool) -> str:
     """Return why a model's Humming layers cannot be reloaded, or "". `layerwise` says if that mode is available."""
     methods = {type(getattr(each, "quant_method", None)).__name__ for each in model.modules()}
     if methods & {"HummingLinearMethod", "HummingMoEMethod"}:
         return "vLLM converts these weights for Humming only at its start; leave out --quantization humming"
-    if not layerwise and variants(model):
+    if not layerwise and not all(map(_FP8_PER_CHANNEL.issubset, variants(model).values())):
         return "vLLM's direct reload fails on Humming's kernels; leave out VLLM_RELOAD_MODE=direct"
     return ""
 

@@ -26,6 +26,8 @@ from . import BACKEND, humming
 _DISABLED: Final = "VLLM_DISABLED_KERNELS"
 _E8M0: Final = "VLLM_USE_DEEP_GEMM_E8M0"
 _EXPERTS: Final = "VLLM_MOE_USE_DEEP_GEMM"
+_INVARIANT: Final = "VLLM_BATCH_INVARIANT"
+"""It rules out Marlin, and the dense kernel after Blackwell's DeepGEMM would ignore it."""
 _HOPPER: Final = 90
 _NATIVE_FP8: Final = ("fp8", "modelopt", "fp8_per_tensor", "fp8_per_block")
 _SPREADS: Final = (
@@ -145,7 +147,7 @@ def _deep_gemm_users(config: Any) -> tuple[list[str], list[str]]:
     backend = config.parallel_config.all2all_backend
     if backend.startswith(_FOR_DEEP_GEMM):
         experts.append(f"--all2all-backend {backend}")
-    return both + linear, both + experts + _enabled(_EXPERTS)
+    return both + linear + _enabled(_INVARIANT), both + experts + _enabled(_EXPERTS)
 
 
 def _own_linear(config: Any) -> list[str]:
@@ -161,7 +163,7 @@ def _own_experts(config: Any) -> list[str]:
 
 def _own_humming() -> list[str]:
     """Return the user's variables that configure Humming or rule out Marlin."""
-    own = sorted(name for name in os.environ if name.startswith("VLLM_HUMMING_"))
+    own = sorted(name for name in os.environ if name.startswith("VLLM_HUMMING_")) + _enabled(_INVARIANT)
     return [*own, _DISABLED] if "Marlin" in os.environ.get(_DISABLED, "") else own
 
 

@@ -84,6 +84,7 @@ def test_the_config_decides_if_the_weights_are_elsewhere(tmp_path):
         (90, {E8M0: "1"}, {}, {}, f"with {E8M0}=0"),
         (100, {DISABLED: "Own"}, {}, {DISABLED: f"Own,{DENSE}", EXPERTS: "0"}, "on this version"),
         (100, {"VLLM_USE_DEEP_GEMM": "1"}, {}, {}, "without VLLM_USE_DEEP_GEMM=1"),
+        (100, {"VLLM_BATCH_INVARIANT": "1"}, {}, {EXPERTS: "0"}, "without VLLM_BATCH_INVARIANT=1"),
         (100, {}, {"linear_backend": "deep_gemm"}, {EXPERTS: "0"}, "without --linear-backend deep_gemm"),
         (100, {}, {"moe_backend": "deep_gemm"}, {DISABLED: DENSE}, "without --moe-backend deep_gemm"),
         (100, {}, {"all2all_backend": "deepep_v2"}, {DISABLED: DENSE}, "without --all2all-backend deepep_v2"),
@@ -125,6 +126,13 @@ def test_humming_is_ranked_below_marlin_unless_configured(engine, tmp_path, capl
     assert ("chose Marlin before Humming" in caplog.text) == demoted
 
 
+def test_weight_only_fp8_keeps_its_only_batch_invariant_kernel(engine, tmp_path):
+    fp8 = model(tmp_path, 0.5, config_groups={"0": {"weights": {"type": "float", "num_bits": 8}}})
+    with mock.patch.dict(os.environ, VLLM_BATCH_INVARIANT="1"):
+        assert DISABLED not in load_in_vllm(engine, fp8, 100)[1]
+    assert load_in_vllm(engine, fp8, 100)[1] == {DISABLED: "HummingFp8LinearKernel"}
+
+
 def test_humming_is_refused_where_no_reload_is_right():
     layers = torch.nn.Sequential(torch.nn.Identity())
     assert not humming.refusal(layers, layerwise=False)
@@ -157,7 +165,7 @@ def test_a_direct_mode_that_the_user_demands_is_checked_at_the_start(engine):
     [
         ("", "flashinfer_trtllm"),
         ("deterministic", "triton"),
-        *((each, "unchanged") for each in ("hopper", "own backend", "powers of two", "no key")),
+        *((each, "unchanged") for each in ("hopper", "own backend", "powers of two", "no key", "draft")),
     ],
 )
 def test_sglang_leaves_deep_gemm_only_where_it_would_requantize(engine, tmp_path, change, expected):
@@ -173,4 +181,5 @@ def test_sglang_leaves_deep_gemm_only_where_it_would_requantize(engine, tmp_path
         return built
 
     config = model(tmp_path, 0.5 if change == "powers of two" else 0.3)
+    config.is_draft_model = change == "draft"
     assert sglang_plugin._build_model(build, config).backend == expected

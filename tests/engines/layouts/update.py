@@ -19,6 +19,7 @@ from unittest import mock
 import msgspec
 import safetensors
 import torch
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.engines import plugin_protocol as commands
@@ -46,6 +47,7 @@ def run(engine, case, folder, stream, socket):
     assert other.identity == worker.identity != "", "a start on another folder would repeat the delta check"
     fresh = {2: _contents(other.model, case), 3: _contents(worker.model, case)}
     before, size = addresses(worker.model), _size(paths[1], None)
+    locks = _locks(worker.model)
     result = {"kernels": kernels, "reloaded": [], "differing": [], "mismatched": [], "reads_whole_files": False}
 
     if "ceil" in case.format:
@@ -100,7 +102,14 @@ def run(engine, case, folder, stream, socket):
     result["fnuz"] = any(each.dtype == torch.float8_e4m3fnuz for each in worker.model.parameters())
     result["searches_each_delta"] = sorted(worker._warm - worker._check._findings.derived)
     result["moved"] = [".".join(key) for key, address in addresses(worker.model).items() if before[key] != address]
+    result["moved"] += [f"freed {name}" for name, memory in locks.items() if memory.expired()]
     return result
+
+
+def _locks(model):
+    """Weak references to the memory of Humming's locks, to which CUDA graphs write."""
+    held = held_tensors(model, 8).items()
+    return {".".join(key): StorageWeakRef(each.untyped_storage()) for key, each in held if "locks" in key.attribute}
 
 
 def _has_tokens(model):

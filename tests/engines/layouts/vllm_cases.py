@@ -39,6 +39,8 @@ CASES = [
     _case("mxfp4", "h100", "humming", "humming"),
     _case("int4", "b200", more="VLLM_USE_FLASHINFER_MOE_INT4=1"),
     *(_case("int4", "h100", "humming", more=each) for each in ("", "VLLM_RELOAD_MODE=direct")),
+    _case("int4", "h100", more="VLLM_BATCH_INVARIANT=1"),
+    _case("fp8_channel", "a100", more="VLLM_RELOAD_MODE=direct"),
     _case("int4", "h100", more="--quantization=humming"),
     _case("fp8_rounded", "h100", "deep_gemm", family=MLA, dispatcher="deepep_ht"),
     _case("fp8", "h100", more="--all2all-backend=deepep_low_latency", dispatcher="deepep_ll"),
@@ -47,7 +49,7 @@ CASES = [
 ]
 REFUSED = {
     "nvfp4_compressed mi300": "Marlin FP4 not available",
-    "VLLM_RELOAD_MODE=direct": "leave out VLLM_RELOAD_MODE=direct",
+    "humming VLLM_RELOAD_MODE=direct": "leave out VLLM_RELOAD_MODE=direct",
     "--quantization=humming": "only at its start",
 }
 """A part of the refusal, by a regex for the case's name."""
