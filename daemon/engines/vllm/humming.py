@@ -18,8 +18,6 @@ UNSUITED: Final = (
 )
 _VARIANT: Final = ("b_dtype", "bs_dtype", "weight_scale_type", "weight_scale_2_type", "use_fused_e8m0_scale")
 """The fields of Humming's `LayerConfig` that the weights' values can decide."""
-_FP8_PER_CHANNEL: Final = frozenset({"float8e4m3", "WeightScaleType.CHANNEL"})
-"""This variant is a default on Ampere, and it survives a direct reload."""
 _KERNEL_DEPTH: Final = 6
 
 
@@ -54,9 +52,19 @@ def refusal(model: Any, *, layerwise: bool) -> str:
     methods = {type(getattr(each, "quant_method", None)).__name__ for each in model.modules()}
     if methods & {"HummingLinearMethod", "HummingMoEMethod"}:
         return "vLLM converts these weights for Humming only at its start; leave out --quantization humming"
-    if not layerwise and not all(map(_FP8_PER_CHANNEL.issubset, variants(model).values())):
+    direct = (_reloads_directly(model.get_submodule(name), each) for name, each in variants(model).items())
+    if not (layerwise or all(direct)):
         return "vLLM's direct reload fails on Humming's kernels; leave out VLLM_RELOAD_MODE=direct"
     return ""
+
+
+def _reloads_directly(module: Any, variant: list[str]) -> bool:
+    """Return whether a direct reload is exact: in FP8 per channel, MXFP8, dense INT4 and most FP4 experts."""
+    if variant[0] == "float8e4m3":
+        return "WeightScaleType.CHANNEL" in variant or "float8e8m0" in variant
+    if "humming_configs" not in vars(module):
+        return variant[0] == "uint4"
+    return variant[0] == "float4e2m1" and "CompressedTensors" not in type(module.quant_method).__name__
 
 
 def confirm(model: Any, captured: dict[str, list[str]]) -> None:

@@ -149,6 +149,25 @@ def test_humming_is_refused_where_no_reload_is_right():
     assert "--quantization humming" in sglang_choice.refusal(layers)
 
 
+@pytest.mark.parametrize(
+    ("values", "scales", "method", "is_refused"),
+    [
+        ("float8e4m3", "float8e8m0", "ModelOptMoE", False),
+        ("float8e4m3", "float32", "Fp8Linear", True),
+        ("uint4", "bfloat16", "CompressedTensorsLinear", False),
+        ("uint4", "bfloat16", "CompressedTensorsMoE", True),
+        ("float4e2m1", "float8e4m3", "ModelOptMoE", False),
+        ("float4e2m1", "float8e4m3", "ModelOptLinear", True),
+        ("float4e2m1", "float8e8m0", "CompressedTensorsMoE", True),
+    ],
+)
+def test_humming_keeps_the_direct_mode_in_the_formats_that_survive_it(values, scales, method, is_refused):
+    layer, variant = torch.nn.Module(), SimpleNamespace(b_dtype=values, bs_dtype=scales)
+    vars(layer).update({"humming_configs": {"w2": variant}} if "MoE" in method else {"weight_schema": variant})
+    layer.quant_method = type(method, (), {})()
+    assert bool(humming.refusal(torch.nn.Sequential(layer), layerwise=False)) == is_refused
+
+
 def test_a_direct_mode_that_the_user_demands_is_checked_at_the_start(engine):
     layers = torch.nn.Module()
     setattr(layers, releases.DIRECT, ())
