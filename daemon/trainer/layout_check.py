@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from ...storage.checkpoint.lost_tensors import is_quantized
 from ..client.client import Client
 from ..client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
 from .errors import LayoutChangedError
@@ -87,7 +88,8 @@ def check_layout(
             for name, spec in specs.items()
         )
         hint = 'To cast FP32 weights to the published dtypes, pass dtype="auto". ' if widened else ""
-        if any("weight_scale" in name for name in gone):
+        lost = ((name, dtype) for name, (dtype, _) in known.items() if name not in specs or specs[name].dtype != dtype)
+        if is_quantized(lost) or any("weight_scale" in name for name in gone):
             hint += "That version is quantized: to keep its format, name its checkpoint in quantize_like. "
         raise LayoutChangedError(
             f"the tensors differ from the latest version of {stream!r}: {'; '.join(parts)}. "

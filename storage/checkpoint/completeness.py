@@ -24,7 +24,7 @@ from ..errors import NotACheckpointError
 from . import gguf, torch_zip
 from .extents import tile
 from .file_kinds import PROCESSOR_FOLDERS, is_index, is_weights, matches
-from .lost_tensors import Shapes, counted, listed, lost_data
+from .lost_tensors import Shapes, counted, is_quantized, listed, lost_data
 from .match_keys import UNNAMED
 from .reader import Source
 
@@ -91,6 +91,11 @@ def check_complete(source: Source, previous: Layout | None) -> list[str]:
         warnings += [
             f"this version lacks {counted(names, noun)} of the previous one" for noun, names in gone.items() if names
         ]
+        if previous and _is_quantized(previous) and not _is_quantized(source.layout):
+            warnings.append(
+                "the previous version is quantized, but this one is not: to keep the format, name the served "
+                "checkpoint in --quantize-like (quantize_like in Python)"
+            )
     if problem is not None:
         raise IncompleteCheckpointError(f"{source.directory} is not a complete checkpoint: {problem}")
     for number, file in enumerate(source.layout.files):
@@ -109,6 +114,10 @@ def _is_loaded(path: str) -> bool:
     """Return whether engines read a side file. Processors keep their further tokenizers in folders."""
     folder = posixpath.dirname(path)
     return matches(path, _ENGINE_FILES) and (not folder or matches(folder, PROCESSOR_FOLDERS))
+
+
+def _is_quantized(layout: Layout) -> bool:
+    return is_quantized((region.name, region.dtype) for file in layout.files for region in file.regions)
 
 
 def _layout_shapes(layout: Layout) -> Shapes:

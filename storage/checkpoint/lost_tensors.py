@@ -38,6 +38,11 @@ def lost_data(shapes: Shapes, previous: Shapes) -> str | None:
     return None
 
 
+def is_quantized(tensors: Iterable[tuple[str, str]]) -> bool:
+    """Return whether tensors with these names and dtypes include FP8 or packed ones."""
+    return any(dtype == "F8_E4M3" or name.endswith(("weight_packed", "proj_blocks")) for name, dtype in tensors)
+
+
 def counted(names: list[str], noun: str = "tensor") -> str:
     """Return a phrase such as "2 tensors (a, b)"."""
     return f"{len(names)} {noun}{'s' * (len(names) != 1)} ({listed(names)})"

@@ -20,7 +20,7 @@ from . import publish_options
     sections={
         "Common options": "--stream --label --version --engine-settings --quiet",
         "Which files": "--weights-only --exclude --allow-incomplete",
-        "Conversion": "--dtype --keep --quantize-like",
+        "Conversion": "--dtype --keep --quantize-like --fp8-power-of-two",
         "Special cases": "--base --slime-delta --no-stream --staging",
     },
 )

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
         "Common options": "--stream --match --label --newest --engine-settings",
         "When a folder is finished": "--finished --marker --settle --poll --acknowledge",
         "Which files": "--weights-only --exclude --side-files --allow-incomplete",
-        "Conversion": "--dtype --keep --quantize-like",
+        "Conversion": "--dtype --keep --quantize-like --fp8-power-of-two",
         "Working directories": "--state --staging",
     },
 )

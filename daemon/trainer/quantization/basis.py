@@ -1,7 +1,8 @@
 """Check that what a version copies from the served checkpoint fits the trainer's weights.
 
 Smoothing and rotation keep a model's function, but change the basis of its activations. The trainer's weights undo that
-change, so calibrated scales, draft layers and encoders that were made for the other basis would be wrong.
+change, so calibrated scales, draft layers and encoders that were made for the other basis would be wrong. The same
+sample shows whether the trainer has loaded FP8 values without their scales.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -35,6 +37,8 @@ ROWS: Final = 64
 _COLUMNS: Final = 512
 """Enough for a rotation within heads. One of the hidden states needs whole rows, but shows in every layer."""
 _MOST_ELEMENTS: Final = 1 << 26
+_UNSCALED: Final = 4
+"""FP8 values without their scales have a larger peak than this, and than this many times the weights' peak."""
 
 _NUMBER: Final = re.compile(r"\.[0-9]+\.")
 _LATER_EXPERT: Final = re.compile(r"experts\.[1-9]")
@@ -77,7 +81,9 @@ class BasisCheck:
         self._directory, self._stored, self._weights, self._served = directory, stored, weights, served
         self._optional = frozenset(name for name in optional if not name.endswith("inv_freq"))
         self._scales = [name for name in stored if CALIBRATED.search(name)]
-        self.warnings: list[str] | None = None if self._optional or self._scales else []
+        self._may_copy = bool(self._optional or self._scales)
+        self._fp8 = {name for name, each in weights.items() if each.format.packing == 1}
+        self.warnings: list[str] | None = None if self._may_copy or self._fp8 else []
         self._was_accepted = False
 
     def check_whole(self, source: Export) -> list[str]:
@@ -91,7 +97,8 @@ class BasisCheck:
 
     def skipped(self, cause: str) -> list[str]:
         """Return the warning about a comparison that is due, but cannot be made."""
-        return [f"{self._directory} was not checked for smoothing or rotation, because {cause}"]
+        warning = f"{self._directory} was not checked for smoothing or rotation, because {cause}"
+        return [warning] if self._may_copy else []
 
     def sample(self, source: Export, parts: Iterable[tuple[str, Any, Box | None]]) -> Sample:
         """Copy what `judge` needs from a rank's tensors. A part has its box, in which a stack counts as one matrix."""
@@ -108,11 +115,12 @@ class BasisCheck:
         return Sample(found, self._optional.intersection(source.specs))
 
     def judge(self, samples: Sequence[Sample]) -> list[str] | None:
-        """Return warnings about all ranks' samples. Raises BadTensorError if copied tensors are for another basis.
+        """Return warnings about all ranks' samples. Raises BadTensorError if the version would be wrong.
 
         Weights that are all zero or not finite prove nothing. They give None, so that the comparison remains due.
         """
         try:
+            self._check_scaled(samples)
             warnings = self._compare(samples)
         except BadInputError as error:
             self._was_accepted &= not isinstance(error, BadTensorError)
@@ -123,6 +131,19 @@ class BasisCheck:
         peaks = [abs(values).max() for each in samples for name, _, values in each.parts if name in self._weights]
         return warnings if not peaks or 0 < np.max(peaks) < np.inf else None
 
+    def _check_scaled(self, samples: Sequence[Sample]) -> None:
+        for name, box, values in (part for each in samples for part in each.parts):
+            if name not in self._fp8 or not _UNSCALED < (peak := abs(values).max()) < np.inf:
+                continue
+            both = self._weights[name], replace(self._weights[name], scales=None, global_scale=None)
+            served, bare = (dequantized(each, self._stored, self._served[name][1], box).numpy() for each in both)
+            if peak > _UNSCALED * abs(served).max() and abs(values - bare).max() < peak / 10:
+                raise BadTensorError(
+                    f"the trainer's {name!r} holds the FP8 values of {self._directory} without their scales, "
+                    "as when from_pretrained loads a ModelOpt checkpoint",
+                    remedy="train from the unquantized model, or multiply each weight by its scales when you load it",
+                )
+
     def _compare(self, samples: Sequence[Sample]) -> list[str]:
         supplied = {name for each in samples for name in each.supplied}
         scales: defaultdict[str, list[str]] = defaultdict(list)
@@ -131,24 +152,26 @@ class BasisCheck:
                 scales[_layer(name)].append(name)
         copied = sorted(name for name in self._optional - supplied if not CALIBRATED.search(name))
         found: dict[str, Relation] = {}
+        faults: list[tuple[str, Relation, list[str]]] = []
         with np.errstate(all="ignore"):
             for pairs in self._layers(samples) if scales or copied else ():
                 found.update(_relations(pairs))
-                for name in _smoothed_keys(pairs):
-                    if stale := _cache_scales(scales[_layer(name)]):
-                        raise self._refusal(name, "smoothed", stale)
+                faults += [(name, "smoothed", _cache_scales(scales[_layer(name)])) for name in _smoothed_keys(pairs)]
         rotated = {name for name, kind in found.items() if kind == "rotated" and _READS_HIDDEN.search(name)}
         rotated -= self._optional
         doubtful = []
         for name, kind in found.items():
             stale = _scales_for(name, scales[_layer(name)]) or (copied if name in rotated else [])
             if stale and kind in ("smoothed", "rotated"):
-                raise self._refusal(name, kind, stale)
+                faults.append((name, kind, stale))
             doubtful += [name] if stale else []
-        for name in sorted(each.replace(".k_proj.", ".v_proj.") for each in rotated):
-            # Values that lose their angles where the keys keep them are rotated on both sides.
-            if found.get(name) == "unrelated" and (stale := _cache_scales(scales[_layer(name)])):
-                raise self._refusal(name, "rotated", stale)
+        faults += [  # values that lose their angles where the keys keep them are rotated on both sides
+            (name, "rotated", _cache_scales(scales[_layer(name)]))
+            for name in sorted(each.replace(".k_proj.", ".v_proj.") for each in rotated)
+            if found.get(name) == "unrelated"
+        ]
+        if faults := [each for each in faults if each[2]]:
+            raise self._refusal(*faults[0][:2], list(dict.fromkeys(key for each in faults for key in each[2])))
         warning = (
             f"the trainer's values in {counted(doubtful)} are unrelated to those in {self._directory}, or scaled by "
             "channel, so its calibrated scales may not fit: name a checkpoint that was quantized from this model"
@@ -166,9 +189,12 @@ class BasisCheck:
 
     @cached_property
     def _boxes(self) -> dict[str, Box]:
-        """The sample: each layer's norms, and a corner of its matrices. The first of each kind has whole rows."""
+        """The sample: each layer's norms, and a corner of its matrices. The first of each kind has whole rows.
+
+        If nothing can be copied, the first FP8 matrix of each kind is enough.
+        """
         boxes, kinds, left = {}, set(), _MOST_ELEMENTS
-        names = (name for name in self._served if not _LATER_EXPERT.search(name))
+        names = (name for name in (self._served if self._may_copy else self._fp8) if not _LATER_EXPERT.search(name))
         for name in sorted(names, key=lambda each: (each in self._optional, each)):
             (dtype, shape), weight = self._served[name], self._weights.get(name)
             if weight and weight.stacked:
@@ -177,6 +203,8 @@ class BasisCheck:
                 continue
             if len(shape) == 2 and (weight or not _VOCABULARY.search(name)):
                 kind = _NUMBER.sub(".", name), weight is None
+                if kind in kinds and not self._may_copy:
+                    continue
                 shape = min(shape[0], ROWS), min(shape[1], _COLUMNS) if kind in kinds else shape[1]
                 kinds.add(kind)
             elif len(shape) != 1 or not _NORM.search(name):

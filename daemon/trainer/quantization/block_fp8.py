@@ -96,14 +96,16 @@ class ServedFp8(_Fp8):
         return FP8, self.scales_dtype
 
     def factors(self, peaks: torch.Tensor, _: float | None, served: torch.Tensor, /) -> torch.Tensor:
-        """Return the scales of blocks with these peaks. Raises OverflowError if one does not fit its dtype."""
+        """Return the scales of blocks with these peaks. Raises ArithmeticError unless both are finite."""
         served = self.decoded_scales(served)
         mantissa = served.frexp().mantissa
         is_usable = mantissa == 0.5 if self.power_of_two else served.isfinite() & (served >= 0)
         mantissa = mantissa.where(is_usable & (served > 0), 1.0)
         moved = self.decoded_scales(self.scales(mantissa / _power_of_two_gain(peaks / mantissa)))
         scales = served.where(is_usable & fits_fp8(peaks, served), moved)
-        if scales.isinf().any():
+        if (scales.isinf() | ~peaks.isfinite()).any():  # waits for the device only once
+            if not peaks.isfinite().all():
+                raise ArithmeticError("has NaN or infinite values")
             raise OverflowError(f"has a value that is too large for scales in {self.scales_dtype}")
         return scales
 

@@ -34,7 +34,8 @@ _SAMPLES_PER_FORMAT: Final = 16
 _SAMPLE_BYTES: Final = 1024
 _ROUNDED: Final = (
     "fp8_power_of_two replaces the served checkpoint's scales, so weights that were dequantized from it move by about "
-    "2.6%, and the first patch is large. The stream keeps this choice. Only engines with DeepGEMM need it"
+    "2.6%, and the first patch is large. Only engines with DeepGEMM need it. The stream keeps this choice until you "
+    f"publish without the option and with {_VARIABLE}=served"
 )
 _AFRESH: Final = "scales are computed afresh, which moves weights that were dequantized by up to 7%"
 _UNREADABLE: Final = (
@@ -45,8 +46,13 @@ _OLD_RANK: Final = f"{_AFRESH}, because a rank runs 0.4.0: to avoid that, upgrad
 _GOES_ON: Final = f"this stream goes on with fresh scales. To keep the served checkpoint's, set {_VARIABLE}=served"
 _KEEPS: Final = (
     "this stream keeps the served checkpoint's scales. If the trainer fake-quantizes with scales that it computes at "
-    f"each step, set {_VARIABLE}=fresh, so that the engines get its rounding"
+    "each step, the engines round differently. To match it, "
 )
+_MATCH_BLOCKS: Final = (
+    f"use publish_model's fp8_block instead for scales of peak/448, or set {_VARIABLE}=fresh for powers of two"
+)
+_JOINED: Final = "engines can patch fused projections only if they share one global scale"
+_RAISED: Final = "engines can patch FP8 per tensor only with a scale of at least 2^-14"
 
 _log: Final = logging.getLogger("patchswarm")
 
@@ -74,7 +80,7 @@ class Scaling:
         self._advice = ""
         per_tensor = ((name, each.global_scale) for name, each in weights.items() if each.scales is None)
         raised = (name for name, scale in per_tensor if scale and scale.value < SMALLEST_TENSOR_SCALE)
-        self._rescaled = sorted({*joined, *raised})
+        self._rescaled = {_JOINED: sorted(set(joined)), _RAISED: sorted(raised)}
         by_format: defaultdict[Format, list[Weight]] = defaultdict(list)
         for _, weight in sorted(weights.items()):
             by_format[weight.format].append(weight)
@@ -131,12 +137,14 @@ class Scaling:
         self._has_followed, self._power_of_two = True, power_of_two
         if self.is_settled:
             return
-        if self._rescaled and found not in RECORDED:
-            self.warnings.append(
-                f"the bytes of {counted(self._rescaled, 'weight')} change even if untrained: engines can patch fused "
-                "projections only with one global scale, and FP8 per tensor only with a scale of at least 2^-14"
-            )
-        if (advice := self._advice_on(found)) not in ("", self._advice):
+        changes = [
+            f"the bytes of {counted(names, 'weight')} change even if untrained, because {cause}"
+            for cause, names in self._rescaled.items()
+            if names
+        ]
+        if changes and found not in RECORDED:
+            self.warnings.append("; ".join(changes))
+        if not is_costly and (advice := self._advice_on(found)) not in ("", self._advice):
             _log.warning("quantize_like: %s", advice)
             self._advice = advice
 
@@ -163,8 +171,11 @@ class Scaling:
             return _OLD_RANK
         if os.environ.get(_VARIABLE):
             return ""
-        differs = found is NoRule.NEW and any(_differs_when_trained(each.format) for each in self._sampled)
-        return _GOES_ON if found is Rule.FRESH else _KEEPS if differs else ""
+        if found is not NoRule.NEW or not any(_differs_when_trained(each.format) for each in self._sampled):
+            return _GOES_ON if found is Rule.FRESH else ""
+        if any(isinstance(each.format, ServedFp8) for each in self._sampled):
+            return _KEEPS + "quantize the weights yourself"
+        return _KEEPS + (_MATCH_BLOCKS if self._squares else f"set {_VARIABLE}=fresh")
 
     def _named(self, name: str) -> Found:
         if name not in ("served", "fresh"):

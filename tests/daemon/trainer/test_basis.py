@@ -151,6 +151,11 @@ def test_a_transform_is_refused_only_where_something_copied_depends_on_it(served
             assert check(folder, weights) == [] or (transform, copied) == (rotate_hidden, "v_scale")
 
 
+def test_a_refusal_counts_the_scales_of_all_layers(served):
+    with pytest.raises(BadTensorError, match="cannot copy 8 tensors"):
+        check(served(rotate_hidden(weights := new_weights())), weights)
+
+
 def test_a_trainer_may_go_far_from_the_dequantized_weights_of_a_transformed_checkpoint(served):
     folder = served(weights := smooth_norm(rotate_both(new_weights())))
     weights |= read_dequantized(folder, "nvfp4")

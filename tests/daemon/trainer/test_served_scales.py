@@ -24,6 +24,7 @@ from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.quantization import blocks, row_groups, scaling
 from patchswarm.daemon.trainer.scale_rule import Rule
+from patchswarm.storage.checkpoint.completeness import check_complete
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch.diagnosis import explain_large_patch
 
@@ -116,11 +117,34 @@ def test_an_fp8_scale_stays_until_a_value_no_longer_fits(publisher, head, served
         assert float(stored[WEIGHT][0, 0]) * factor == pytest.approx(peak, rel=0.04)
 
 
+@pytest.mark.parametrize("shape", [(1, 2), (128, 1), ()])
+def test_fp8_values_without_their_scales_and_diverged_weights_are_refused(publisher, served, tmp_path, shape):
+    edit(reference := served("fp8_compressed"), weight_scale=torch.full(shape, 3 / 2**14))
+    bare = read_tensors(reference)[WEIGHT].float()
+    for source in ({WEIGHT: bare + weights(1)}, saved(tmp_path / "bare", bare)):
+        with pytest.raises(BadInputError, match="without their scales"):
+            publisher.publish(source, quantize_like=reference)
+    for value in (torch.nan, -torch.inf):
+        (weight := weights(1) * 7000)[-1, -1] = value
+        with pytest.raises(BadInputError, match="NaN or infinite"):
+            publisher.publish({WEIGHT: weight}, quantize_like=reference)
+
+
+@pytest.mark.parametrize("name", ["fp8_compressed", "int4"])
+def test_a_forgotten_option_is_named(publisher, served, tmp_path, name):
+    publisher.publish(reference := served(name))
+    scales = {key: each for key, each in read_tensors(reference).items() if "scale" in key}
+    with pytest.raises(BadInputError, match="in quantize_like"):
+        publisher.publish_model(scales | read_tensors(tmp_path / "plain"))
+    with scan(reference) as old, scan(tmp_path / "plain") as new:
+        assert "--quantize-like" in check_complete(new, old.layout)[-1]
+
+
 def test_a_tensor_s_scale_is_large_enough_for_its_values_to_survive_fp16(publisher, head, served):
     edit(reference := served("fp8_compressed"), weight_scale=torch.tensor(3 / 2**18))
     publisher.publish({WEIGHT: weights(0) / 16}, quantize_like=reference)
     assert read_tensors(head.path())[MODULE + "weight_scale"] == 3 / 2**15
-    assert "change even if untrained" in publisher.last.warnings[0]
+    assert "untrained, because engines can patch FP8 per tensor" in publisher.last.warnings[0]
 
 
 def test_a_stream_is_told_once_that_fused_projections_get_one_scale(restarted, served):
@@ -145,6 +169,7 @@ def test_a_trainer_that_fake_quantizes_is_told_how_to_get_fresh_scales(
     files = [hashlib.sha256((head.path(n) / "model.safetensors").read_bytes()).hexdigest()[:16] for n in range(1, 6)]
     assert files[0] == files[1] == files[4] != files[2] == files[3] == RELEASED[name]
     assert caplog.text.count("PATCHSWARM_SCALES=fresh") == 1
+    assert ("fp8_block" in caplog.text) == (name == "fp8")
 
 
 @pytest.mark.parametrize(("rule", "problem"), [("fresh", "needs square blocks"), ("new", "names no rule")])
@@ -193,7 +218,7 @@ def test_a_stream_with_another_tool_s_fp8_changes_to_the_served_scales(publisher
     assert tensors_of(head.path()) == tensors_of(reference)
 
 
-def test_powers_of_two_are_a_lasting_choice_whose_cost_is_told_once(restarted, head, served, tmp_path):
+def test_powers_of_two_are_a_lasting_choice_whose_cost_is_told_once(restarted, head, served, tmp_path, caplog):
     reference, plain, publisher = served("fp8"), tmp_path / "plain", restarted()
     publisher.publish(reference)
     (warning,) = command(head, plain, reference, "--fp8-power-of-two")["warnings"]
@@ -212,6 +237,8 @@ def test_powers_of_two_are_a_lasting_choice_whose_cost_is_told_once(restarted, h
         publisher.publish_model(read_tensors(plain), quantize_like=reference, fp8_power_of_two=True)
         assert publisher.last.warnings == warnings
         assert tensors_of(head.path()) == tensors_of(head.path(2))
+    assert "PATCHSWARM_SCALES=served" in warning
+    assert "keeps the served" not in caplog.text
     for other in (None, write_quantized(plain, tmp_path / "int4", "int4")):
         with pytest.raises(BadInputError, match="fp8_power_of_two needs"):
             publisher.publish(plain, quantize_like=other, fp8_power_of_two=True)
