@@ -158,7 +158,7 @@ def test_humming_is_refused_where_no_reload_is_right():
         ("uint4", "bfloat16", "CompressedTensorsMoE", True),
         ("float4e2m1", "float8e4m3", "ModelOptMoE", False),
         ("float4e2m1", "float8e4m3", "ModelOptLinear", True),
-        ("float4e2m1", "float8e8m0", "CompressedTensorsMoE", True),
+        ("float4e2m1", "float8e4m3", "CompressedTensorsMoE", True),
     ],
 )
 def test_humming_keeps_the_direct_mode_in_the_formats_that_survive_it(values, scales, method, is_refused):
