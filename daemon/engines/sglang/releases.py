@@ -46,7 +46,7 @@ def model_options(folder: Path, given: Collection[str], environment: Mapping[str
     For FP8 experts with per-tensor scales, the default on Blackwell needs input scales. Other GPUs default to Triton.
     """
     decided = any(name.startswith(("moe-r", "moe-a")) for name in given)  # the backends, perhaps abbreviated
-    if decided or environment.get("SGLANG_USE_AITER"):
+    if decided or environment.get("SGLANG_USE_AITER", "").lower() in {"1", "true"}:
         return []
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # the engine reports a bad config
         config = json.loads((folder / "config.json").read_bytes())

@@ -130,6 +130,8 @@ class Scaling:
 
     def follow(self, found: Found, *, power_of_two: bool = False) -> None:
         """Go on with the result of `rule_of`, or change to powers of two. Raises BadInputError."""
+        if found is NoRule.OLD_RANK and os.environ.get(_VARIABLE) == "served":
+            raise BadInputError(f"a rank of 0.4.0 cannot follow {_VARIABLE}=served", remedy="upgrade every rank")
         rule = found if isinstance(found, Rule) else Rule.SERVED if found is NoRule.NEW else Rule.FRESH
         is_costly = power_of_two and self.needs_rounding() and rule is Rule.SERVED
         self.rule = Rule.POWER_OF_TWO if power_of_two and rule is Rule.SERVED else rule

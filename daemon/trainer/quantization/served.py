@@ -39,8 +39,8 @@ class ServedTensors:
         held, blocks = self._held[weight.scales], box.blocks(weight.format.block)
         if blocks not in held:
             grid = weight.matrix(shape).blocks(weight.format.block)
-            if weight.scales in self.whole:
-                held[blocks] = as_torch(self.whole[weight.scales]).view(grid.shape)[blocks.within(grid)]
+            if weight.scales in self.whole or blocks == grid:
+                held[blocks] = as_torch(self.tensor(weight.scales)).view(grid.shape)[blocks.within(grid)]
             elif outer := next((each for each in held if each.overlap(blocks) == blocks), None):
                 held[blocks] = held[outer][blocks.within(outer)]
             else:

@@ -104,7 +104,7 @@ def checkpoint_specs(inventories: Sequence[RankInventory]) -> dict[str, Spec]:
         if each.reference != inventories[0].reference:
             raise BadTensorError(
                 f"ranks 0 and {rank} do not quantize like the same checkpoint",
-                remedy="give all ranks the same arguments, and equal copies of the checkpoint in quantize_like",
+                remedy="give all ranks one release, the same arguments, and equal copies of quantize_like's checkpoint",
             )
     specs = merge_specs(each.specs for each in inventories)
     check_replicas(each.samples for each in inventories)

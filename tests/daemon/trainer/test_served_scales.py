@@ -22,8 +22,9 @@ from patchswarm import Publisher
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.trainer.export.reference import Reference
 from patchswarm.daemon.trainer.quantization import blocks, row_groups, scaling
-from patchswarm.daemon.trainer.scale_rule import Rule
+from patchswarm.daemon.trainer.scale_rule import NoRule, Rule
 from patchswarm.storage.checkpoint.completeness import check_complete
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch.diagnosis import explain_large_patch
@@ -178,6 +179,12 @@ def test_a_rule_that_cannot_be_followed_is_refused(publisher, served, monkeypatc
     monkeypatch.setenv("PATCHSWARM_SCALES", rule)
     with pytest.raises(BadInputError, match=problem):
         publisher.publish({WEIGHT: weights(0)}, quantize_like=reference)
+
+
+def test_an_old_rank_does_not_override_the_rule_that_the_user_has_set(served, monkeypatch):
+    monkeypatch.setenv("PATCHSWARM_SCALES", "served")
+    with pytest.raises(BadInputError, match="cannot follow PATCHSWARM_SCALES=served"):
+        Reference(served("fp8")).scaling.follow(NoRule.OLD_RANK)
 
 
 def test_the_daemon_is_asked_for_the_rule_until_a_publish_succeeds(publisher, head, served, tmp_path, monkeypatch):
