@@ -75,16 +75,16 @@ async def test_a_real_prometheus_reads_the_daemon_and_says_when_it_is_gone(head,
             assert sample["value"][1] == "1"
             # On a busy machine, a scrape can exceed its 250 ms. The alert for that must clear by itself.
             for _ in range(150):
-                if not (alerts := (await asked(session, "alerts"))["alerts"]):
+                names = (each["labels"]["alertname"] for each in (await asked(session, "alerts"))["alerts"])
+                if not (alerts := [name for name in names if name != "PatchswarmAtRisk"]):  # a lone head is at risk
                     break
-                assert [each["labels"]["alertname"] for each in alerts] == ["PatchswarmDown"]
+                assert alerts == ["PatchswarmDown"]
                 await asyncio.sleep(0.1)
             assert alerts == []
 
             await head.stop()
-            while not firing(await asked(session, "alerts")):  # noqa: ASYNC110 - another process
+            while "PatchswarmDown" not in firing(await asked(session, "alerts")):  # noqa: ASYNC110 - another process
                 await asyncio.sleep(0.1)
-            assert "PatchswarmDown" in firing(await asked(session, "alerts"))
     finally:
         process.kill()
         await process.wait()
