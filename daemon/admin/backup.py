@@ -28,7 +28,6 @@ from ..config import schema
 from ..config.home import FORMAT, RESTORED, RESTORED_TEXT, TOKENS, Home, write_private
 from ..config.schema import Config
 from ..config.sizing import is_on_volume
-from ..config.toml import load_tables, read_text, to_toml
 from ..errors import BadInputError, HomeError, reason
 from ..mirror.state import roster
 from ..mirror.state.progress import Progress
@@ -119,7 +118,7 @@ def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str,
             raise HomeError(f"{home.root}: the home of another node than the one in {source}; choose another --home")
     if any(changes.values()):
         with home.lock():
-            _change_config(home, changes)
+            schema.change(home, changes)
     return warning
 
 
@@ -145,9 +144,9 @@ def restore(
             write_private(home.root / name, data)
         given = changes.get("node", {})
         moved = {} if "listen" in given else relocated(Config.load(home).node)
-        _change_config(home, {**changes, "node": {**moved, **given}})
+        schema.change(home, {**changes, "node": {**moved, **given}})
         if Config.load(home).storage.baseline == "auto" and is_on_volume(home.root):
-            _change_config(home, {"storage": {"baseline": "slot_dir"}})
+            schema.change(home, {"storage": {"baseline": "slot_dir"}})
         own = Identity.load(home)
         if own.issuing is None:
             own.check_valid(now)
@@ -195,16 +194,3 @@ def _read(source: Path) -> tuple[dict[str, bytes], int]:
     if missing := [name for name in _REQUIRED if name not in files]:
         raise BadInputError(f"{source}: the backup has no {missing[0]}; use another one")
     return files, made_at
-
-
-def _change_config(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
-    """Rewrite config.toml if `changes` alter it, and the result is valid."""
-    before = Config.load(home)
-    tables = load_tables(read_text(home.config), str(home.config))
-    for section, values in changes.items():
-        tables.setdefault(section, {}).update(values)
-    text = schema.render(tables)
-    for name, table in tables.get("stream", {}).items():
-        text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
-    if Config.parse(text, home) != before:
-        write_private(home.config, text.encode())

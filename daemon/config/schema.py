@@ -667,6 +667,19 @@ def write(home: Home, values: Mapping[str, Mapping[str, object]]) -> Config:
     return config
 
 
+def change(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
+    """Rewrite config.toml if `changes` ({section: {key: value}}) alter it. Raises ConfigError, and then keeps it."""
+    before = Config.load(home)
+    tables = load_tables(read_text(home.config), str(home.config))
+    for section, values in changes.items():
+        tables.setdefault(section, {}).update(values)
+    text = render(tables)
+    for name, table in tables.get("stream", {}).items():
+        text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
+    if Config.parse(text, home) != before:
+        write_private(home.config, text.encode(), inherit_owner=True)
+
+
 def _sections() -> dict[str, type[Section]]:
     hints = get_type_hints(Config)
     return {name: kind for name, kind in hints.items() if isinstance(kind, type) and issubclass(kind, Section)}
