@@ -203,6 +203,11 @@ status_page = click.option(
     type=Quantity("[host]:port", _status_page),
     help="Serve the status page and the API on this loopback address, such as 127.0.0.1:7341.  [default: off]",
 )
+reconfigure = click.option(
+    "--reconfigure",
+    is_flag=True,
+    help="Apply the given options also to a home that has joined. It keeps its ID and its weights.",
+)
 staging = click.option(
     "--staging",
     envvar=f"{ENVIRONMENT_PREFIX}_STAGING",

@@ -46,6 +46,11 @@ class Proxy:
         return cls(host, port or 80, f"Basic {base64.b64encode(login.encode()).decode()}")
 
 
+def split_exceptions(values: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the entries in the values of --no-proxy, which may be lists with commas."""
+    return tuple(entry for each in values for entry in each.replace(",", " ").split())
+
+
 def check_exception(entry: str) -> None:
     """Raise ValueError unless an entry of `node.no_proxy` is an IP address, a network or a domain."""
     if _network(entry) is None and not _NAME.fullmatch(entry):

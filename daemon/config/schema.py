@@ -668,16 +668,22 @@ def write(home: Home, values: Mapping[str, Mapping[str, object]]) -> Config:
 
 
 def change(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
-    """Rewrite config.toml if `changes` ({section: {key: value}}) alter it. Raises ConfigError, and then keeps it."""
+    """Rewrite config.toml if `changes` ({section: {key: value}}) alter it. None restores a key's default.
+
+    Raises ConfigError, and then keeps the file.
+    """
     before = Config.load(home)
-    tables = load_tables(read_text(home.config), str(home.config))
-    for section, values in changes.items():
-        tables.setdefault(section, {}).update(values)
+    tables = _merged(load_tables(read_text(home.config), str(home.config)), changes)
     text = render(tables)
     for name, table in tables.get("stream", {}).items():
         text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
     if Config.parse(text, home) != before:
         write_private(home.config, text.encode(), inherit_owner=True)
+
+
+def _merged(table: Mapping[str, Any], changes: Mapping[str, object]) -> dict[str, Any]:
+    inner = {key: _merged(table.get(key, {}), each) for key, each in changes.items() if isinstance(each, Mapping)}
+    return {key: each for key, each in {**table, **changes, **inner}.items() if each is not None}
 
 
 def _sections() -> dict[str, type[Section]]:

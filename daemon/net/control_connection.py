@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import structlog
@@ -24,6 +24,8 @@ from .listener import PendingHandshakes
 _log: Final = structlog.get_logger(__name__)
 
 _OUTSIDE_VALIDITY: Final = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED
+_FOREIGN: Final = "the head is missing, and the node at its address {} belongs to another cluster"
+_FOREIGN_REMEDY: Final = "restore the head from its backup, or join the new cluster with an empty home"
 
 MAX_JOINERS: Final = 32
 """The most concurrent enrollments. `serve_join` puts a time limit on each."""
@@ -67,8 +69,18 @@ class Handshaker:
         self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
+        self._is_foreign: dict[str, bool] = {}  # by address of a missing head, whether a non-member answers there
+
+    def expect_head_at(self, addresses: Iterable[str]) -> None:
+        """Set the addresses at which a missing head is sought."""
+        self._is_foreign = {each: self._is_foreign.get(each, False) for each in addresses}
 
     def problems(self) -> list[str]:
+        """Return what keeps this node from its head or from all peers."""
+        foreign = [f"{_FOREIGN.format(at)}; {_FOREIGN_REMEDY}" for at, is_so in self._is_foreign.items() if is_so]
+        return [*foreign[:1], *self._isolation()]
+
+    def _isolation(self) -> list[str]:
         """Explain why this node has no peer, if it has none and has tried to connect."""
         skew = self._swarm.clock_skew
         if any(peer.node not in skew for peer in self._swarm.connected()):
@@ -88,14 +100,23 @@ class Handshaker:
             streams = await self.dial_policy.dial(address, self._client_tls)
         except (OSError, TimeoutError, ValueError) as error:  # a gossiped address may be anything (UnicodeError too)
             self._note_failure(address, _why(error))
+            self._note_cluster(address, is_foreign=_is_foreign(error))
             self._failed(address)
             return
         self._unreached.clear()
+        self._note_cluster(address, is_foreign=False)
         try:
             await self._admit(streams, address)
         except Exception:
             self._failed(address)  # or the dial would count as running, and never be repeated
             raise
+
+    def _note_cluster(self, address: str, *, is_foreign: bool) -> None:
+        """Anyone can answer at an address, so this is only reported."""
+        if address in self._is_foreign:
+            if is_foreign and not any(self._is_foreign.values()):
+                _log.warning(_FOREIGN.format(address), remedy=_FOREIGN_REMEDY)
+            self._is_foreign[address] = is_foreign
 
     def _note_failure(self, address: str, why: str) -> None:
         _log.debug("dial failed", address=address, reason=why)
@@ -152,11 +173,17 @@ class Handshaker:
             self._failed(address)
 
 
+def _is_foreign(error: Exception) -> bool:
+    return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code not in _OUTSIDE_VALIDITY
+
+
 def _why(error: OSError | TimeoutError | ValueError) -> str:
     """Return a short reason for a failed dial."""
     if isinstance(error, TimeoutError) and not error.args:
         return f"no answer within {DIAL_TIMEOUT_S:g} s"
-    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _OUTSIDE_VALIDITY:
+    if _is_foreign(error):
+        return "its certificate is not from this cluster"
+    if isinstance(error, ssl.SSLCertVerificationError):
         now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time()))
         return f"its {error.verify_message} by this host's clock, which reads {now}"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | socket.gaierror):

@@ -107,6 +107,7 @@ class HeadSearch:
                 sought += (*self._found.get(head, ()), *(issuers[head].addresses if head in issuers else ()))
             sought += (*given, *self._seeds)
         policy.unlimited = frozenset(sought).union(*(each.addresses for each in issuers.values()))
+        self._driver.handshaker.expect_head_at(sought)
         self._swarm.dialer.seek(sought, self._interval_s(), time.monotonic())
 
     def _interval_s(self) -> float:

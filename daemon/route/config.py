@@ -76,6 +76,7 @@ MOVES: Final = f"{BACKEND}-moves"
 NOBODY: Final = "no:gateway"
 """A server that answers 503, to empty the queue."""
 METRICS_PATH: Final = "/patchswarm/router/metrics"
+READY_PATH: Final = "/patchswarm/router/ready"
 API_BACKEND: Final = f"{BACKEND}-api"
 RELAY: Final = f"{BACKEND}-relay"
 RELAY_VARIABLE: Final = "proc.relay"
@@ -299,6 +300,7 @@ class RouterConfig:
     max_connections: int = 16384
     read_timeout_s: float = 0.0
     grace_s: float = 25.0
+    shutdown_delay_s: float = 0.0
     haproxy_version: tuple[int, int] | None = None
     control_from: tuple[str, ...] = ()
 
@@ -412,12 +414,14 @@ frontend {FRONTEND}
     clitcpka-intvl 20s
     clitcpka-cnt 6
     acl stopping var(proc.stopping) -m found
+    acl leaving var(proc.leaving) -m found
     acl retried var(txn.retried) -m found
-    acl for_api path {" ".join(PATHS)} {METRICS_PATH} {ROUTER_HOLD_PATH}
+    acl for_api path {" ".join(PATHS)} {METRICS_PATH} {READY_PATH} {ROUTER_HOLD_PATH}
     acl for_api path_beg /workers/
-    http-request return status 503 {_error(503, *STOPPING)} if stopping
+    http-request return status 503 {_error(503, *STOPPING)} if stopping || leaving {{ path {READY_PATH} }}
+    http-after-response set-header Connection close if stopping || leaving
     # Near the limit, idle connections must not keep other clients waiting.
-    http-after-response set-header Connection close if stopping || {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
+    http-after-response set-header Connection close if {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request del-header {ATTEMPTS_HEADER}
     http-request del-header {ATTEMPT_HEADER}
     http-request del-header {PLACE_HEADER}

@@ -310,12 +310,22 @@ class Haproxy:
                 await self._retry_buffer.divert_held(pattern)
             self._held_pattern = pattern
 
-    async def stop_accepting(self) -> None:
-        """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.
+    async def shed_connections(self) -> None:
+        """Fail the readiness check, and close each connection after its next response. Raises RouterError."""
+        await self._run("experimental-mode on; set var proc.leaving bool(true)")
+
+    async def release_port(self) -> None:
+        """Take no more connections at the endpoint. Raises RouterError.
 
         HAProxy's own soft stop would also close the runtime API, and the socket on which large requests are retried.
         """
-        await self._run(f"experimental-mode on; set var proc.stopping bool(true); disable frontend {FRONTEND}")
+        await self._run(f"disable frontend {FRONTEND}")
+
+    async def stop_accepting(self, *, has_port: bool = True) -> None:
+        """Refuse new requests on open connections, and release the endpoint's port. Raises RouterError."""
+        await self._run("experimental-mode on; set var proc.stopping bool(true)")
+        if has_port:
+            await self.release_port()
 
     async def finish(self) -> None:
         """Let an HAProxy that was started here send what it has buffered, and wait until it exits."""

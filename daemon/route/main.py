@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import secrets
 import signal
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -32,13 +33,14 @@ from ..serve.daemon import DaemonSupervisor
 from ..serve.processes import Processes
 from .api import FleetApi, Target
 from .caller import Caller
-from .config import METRICS_PATH
+from .config import METRICS_PATH, READY_PATH
 from .haproxy import Haproxy, RouterConfig, RouterError, ServerRefusedError, SocketLostError, run_haproxy
 from .holds import Holds
 from .identity import identify
 from .metrics import render_metrics
 from .outages import Outages
 from .placement import Placement
+from .readiness import Readiness
 from .steering import Steering
 from .workers import AddressFilter, Worker, WorkerSelector
 
@@ -47,6 +49,8 @@ _log: Final = structlog.get_logger(__name__)
 SYNC_S: Final = 0.25
 _POLL_S: Final = 0.05
 _RELEASE_S: Final = 10.0
+_REUSE_S: Final = 1.0
+"""How long a client may take to send its next request on a connection that it could not be told to close."""
 _END_S: Final = 3.0
 """After the grace period, the time for the last requests to get their errors."""
 
@@ -66,6 +70,7 @@ class _Syncer:
         self._syncing = asyncio.Lock()
         self._fleet: FleetStatus | None = None
         self._steering = Steering()
+        self._readiness = Readiness()
         self.outages = Outages()
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
@@ -100,7 +105,15 @@ class _Syncer:
                 with self._warning("requests are not balanced by load"):
                     await self._steering.step(router, expects_tunnels=self.outages.is_waiting)
                 await self.sync()
+                if self._readiness.obstacle:
+                    await self._note_readiness()
                 await asyncio.sleep(SYNC_S)
+
+    async def _note_readiness(self) -> None:
+        with contextlib.suppress(LocalError):  # `sync` has logged it
+            has_peer = any(each.connected for each in await self._client.peers())
+            hosts = self._fleet.hosts if self._fleet else []
+            self._readiness.note(hosts, self._selector.gateways, time.monotonic(), has_peer=has_peer)
 
     async def sync(self) -> None:
         """Sync once. The fleet hears of a gateway only after HAProxy has begun to use it."""
@@ -170,9 +183,14 @@ class _Syncer:
             body = render_metrics(self.stream, self._steering.stats, self._fleet, serving)
             return web.Response(body=body, content_type="text/plain", charset="utf-8")
 
+        async def ready(_request: web.Request) -> web.Response:
+            why = self._readiness.obstacle
+            return web.json_response({"ready": not why, "reasons": [why] if why else []}, status=503 if why else 200)
+
         self._placement.extend(app)
         app.middlewares.append(release_queue)
         app.router.add_get(METRICS_PATH, metrics)
+        app.router.add_get(READY_PATH, ready)
         app.router.add_post(ROUTER_HOLD_PATH, self._holds.handle)
 
     async def end_requests(self) -> None:
@@ -231,11 +249,19 @@ async def _serve_api(
 
 async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], config: RouterConfig) -> None:
     """The list stays current during the grace period, because running requests may still be retried."""
-    await router.stop_accepting()
+    if delay_s := config.shutdown_delay_s:
+        await router.shed_connections()
+        _log.info("waiting for the load balancer to drop this router", delay_s=delay_s)
+        await asyncio.sleep(delay_s)
+        await router.release_port()
+    else:
+        await router.stop_accepting()
     _log.info("router stopping", requests=await router.running_requests(), grace_s=config.grace_s)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(config.grace_s):
-            await _until_idle(router, config)
+            await (_until_quiet if delay_s else _until_idle)(router, config)
+    if delay_s:
+        await router.stop_accepting(has_port=False)
     if running := await router.running_requests():
         _log.warning("aborting requests", requests=running)
         syncer.outages.is_stopping = True
@@ -255,6 +281,15 @@ async def _until_idle(router: Haproxy, config: RouterConfig) -> None:
     while await router.running_requests():  # noqa: ASYNC110 -- HAProxy sends no events
         await asyncio.sleep(_POLL_S)
     await until_acknowledged([config.listen[1]])
+
+
+async def _until_quiet(router: Haproxy, config: RouterConfig) -> None:
+    """A response that began before the signal has promised to keep its connection, so one more request may follow."""
+    while True:
+        await _until_idle(router, config)
+        await asyncio.sleep(_REUSE_S)
+        if not await router.running_requests():
+            return await _until_idle(router, config)
 
 
 async def _until_daemon_answers(client: AsyncClient) -> str:

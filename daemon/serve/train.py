@@ -24,7 +24,7 @@ from ..client.aio_client import AsyncClient
 from ..client.daemon_address import SOCKET_NAME
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
-from ..trainer.outage import RETRY_S, TRANSIENT, outage_limit_s
+from ..trainer.outage import TRANSIENT, outage_limit_s
 from ..trainer.transport.channel import Channel, NoChannelError
 from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
 from .daemon import DaemonSupervisor
@@ -102,12 +102,6 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
         except OSError as error:
             raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
         yield chosen
-
-
-def join_limit_s(home: Home) -> float:
-    """Return how long joining waits for the head. A job's first attempt on a new node may have a wrong address."""
-    has_run = home.is_initialised() or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-    return max(outage_limit_s(), HEAD_S) if has_run or os.environ.get(RETRY_S) else HEAD_S
 
 
 def free_memory(home: Home) -> None:

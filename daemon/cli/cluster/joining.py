@@ -6,7 +6,7 @@ import datetime as dt
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import structlog
@@ -14,56 +14,115 @@ import structlog
 from ....protocol.errors import ProtocolError
 from ....protocol.gossip.membership import verify_membership
 from ....protocol.ids import digest
-from ....protocol.wire.enrollment import decode_token
+from ....protocol.wire.enrollment import Token, decode_token
+from ...config import schema
 from ...config.home import Home
 from ...errors import BadInputError, HomeError, InUseError, RefusedError, UnreachableError
 from ...pki.identity import Identity
-from ...pki.known_peers import give_addresses
+from ...pki.issuers import invite_of
+from ...pki.known_peers import give_addresses, given_addresses
 from ...runtime.home_holder import ElsewhereError
+from ...trainer.outage import RETRY_S, outage_limit_s
 
 _log: Final = structlog.get_logger(__name__)
 
+_HEAD_S: Final = 60.0
+"""Enough for a head to restart."""
+_TOKEN_ADDRESSES: Final = 4
+"""A token names its head first. Its other issuers must not displace what --address has given."""
 _LOCKED_S: Final = 120.0
 """How long another command may take to join with the same home."""
 _MARGIN: Final = dt.timedelta(minutes=10)
 """A certificate with less time left may end before the daemon has renewed it."""
 
 
-def make_home(home: Home, enroll: Callable[[], object], wait_s: float = 0.0) -> bool:
-    """Make a home with `enroll`. Returns False if another command has made it meanwhile.
-
-    An issuer that cannot be reached is tried again for `wait_s`.
-    """
-    return _repeat(enroll, home.is_initialised, wait_s, _LOCKED_S)
+def head_limit_s(home: Home) -> float:
+    """Return how long joining waits for the head. A first attempt on a new node may have a wrong address."""
+    has_run = home.is_initialised() or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+    return max(outage_limit_s(), _HEAD_S) if has_run or os.environ.get(RETRY_S) else _HEAD_S
 
 
-def refresh(home: Home, token: str | None, addresses: tuple[str, ...], wait_s: float = 0.0) -> bool:
-    """Give a joined home the `addresses` of its head, and a new certificate if it needs one. Returns whether it did.
+def make_home(home: Home, enroll: Callable[[], object]) -> bool:
+    """Make a home with `enroll`, once an issuer answers. Returns False if another command has made it meanwhile."""
+    return _repeat(enroll, home.is_initialised, head_limit_s(home), _LOCKED_S)
 
-    Raises RefusedError for a token of another cluster, and DaemonError if the rejoin fails.
+
+def refresh(
+    home: Home,
+    token: str | None,
+    addresses: tuple[str, ...],
+    *,
+    changes: Mapping[str, Mapping[str, object]] | None = None,
+    waits: bool = True,
+) -> bool:
+    """Give a joined home the `addresses` of its head, the token's too, and `changes` to its configuration.
+
+    Returns whether it also needed and got a new certificate. Raises RefusedError for a token of another cluster,
+    InUseError if a daemon runs with the old configuration, and DaemonError if the rejoin fails.
     """
     if not os.access(home.keys, os.R_OK | os.W_OK):
         if addresses:
             _log.warning("ignoring --address", remedy=f"run as the owner of {home.root}")
         return False
-    if token == "-":  # noqa: S105 -- standard input, which may never end, so it is read only if it is needed
-        token = sys.stdin.read(65536) if is_expiring(home) else None
-    try:
-        if token and decode_token(token).authority != digest(Identity.load(home).ca_der):
-            remedy = "choose another --home, or run 'patchswarm leave' first"
-            raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
-    except ProtocolError as error:
-        if is_expiring(home):  # otherwise the token is not needed any more
-            raise BadInputError(str(error)) from None
+    own = _own_token(home, token)
+    if changes:  # before the rejoin, which may need a new proxy
+        _change(home, changes)
+    if own:
+        known = (*schema.Config.load(home).node.seeds, *given_addresses(home.keys))
+        addresses += tuple(each for each in own.addresses[:_TOKEN_ADDRESSES] if each not in known)
     give_addresses(home.keys, addresses)
-    if not token:
+    if own is None:
         return False
+    wait_s = 0.0 if not waits else head_limit_s(home) if is_expiring(home, dt.timedelta(0)) else _HEAD_S
     try:
-        return _repeat(lambda: _rejoin(home, token), lambda: not is_expiring(home), wait_s, _LOCKED_S / 8)
+        return _repeat(lambda: _rejoin(home, own), lambda: not is_expiring(home), wait_s, _LOCKED_S / 8)
     except (RefusedError, UnreachableError, InUseError):
         if is_expiring(home, dt.timedelta(0)):
             raise
         return False  # the daemon may still renew it
+
+
+def adopt_right(home: Home, token: Token) -> None:
+    """Rejoin with a publish token if a router has joined with another one, since the right belongs to the invite."""
+
+    def has_it() -> bool:
+        return invite_of(Identity.load(home).membership) == token.invite
+
+    try:
+        _repeat(lambda: _rejoin(home, token), has_it, _HEAD_S, _LOCKED_S / 8)
+    except (RefusedError, UnreachableError, InUseError) as error:  # requests need no right
+        _log.warning("control calls depend on the earlier token until the next start", reason=str(error))
+
+
+def _own_token(home: Home, text: str | None) -> Token | None:
+    if text == "-":  # standard input may never end, so it is read only if it is needed
+        text = sys.stdin.read(65536) if is_expiring(home) else None
+    try:
+        token = decode_token(text) if text else None
+    except ProtocolError as error:
+        if is_expiring(home):
+            raise BadInputError(str(error)) from None
+        return None  # it is not needed any more
+    if token and token.authority != digest(Identity.load(home).ca_der):
+        remedy = "choose another --home, or run 'patchswarm leave' first"
+        raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
+    return token
+
+
+def _change(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
+    """Several commands may start on one home at once, with the same changes."""
+    wanted = [(section, key, value) for section, values in changes.items() for key, value in values.items()]
+
+    def write() -> None:
+        with home.lock():
+            schema.change(home, changes)
+
+    def is_written() -> bool:
+        config = schema.Config.load(home)
+        return all(getattr(getattr(config, section), key) == value for section, key, value in wanted)
+
+    if _repeat(write, is_written, 0.0, _LOCKED_S / 8):
+        _log.info("reconfigured", changed=", ".join(f"{section}.{key}" for section, key, _ in wanted))
 
 
 def is_expiring(home: Home, margin: dt.timedelta = _MARGIN) -> bool:
@@ -74,16 +133,15 @@ def is_expiring(home: Home, margin: dt.timedelta = _MARGIN) -> bool:
     return own.not_after <= soon or verify_membership(own.membership, own.ca_public_key).not_after <= soon.timestamp()
 
 
-def _rejoin(home: Home, token: str) -> None:
+def _rejoin(home: Home, token: Token) -> None:
     import uvloop
 
-    from ...config.schema import Config
     from ...mirror.head_address import AddressReader
     from ...pki.enrollment import rejoin
     from ...runtime.signals import with_deferred_signals
 
-    url = Config.load(home).mirror.url
-    uvloop.run(with_deferred_signals(rejoin(decode_token(token), home, AddressReader(lambda: url))))
+    url = schema.Config.load(home).mirror.url
+    uvloop.run(with_deferred_signals(rejoin(token, home, AddressReader(lambda: url))))
 
 
 def _repeat(attempt: Callable[[], object], is_done: Callable[[], bool], wait_s: float, locked_s: float) -> bool:

@@ -113,7 +113,7 @@ def init(
     cls=sections.Command,
     example="patchswarm join TOKEN --site eu-west/b",
     sections={
-        "Common options": "--site --status-page",
+        "Common options": "--site --status-page --reconfigure",
         "Storage": "--slot-dir --rebuild --model-size",
         "Network": "--listen --advertise --address --proxy --no-proxy",
     },
@@ -161,23 +161,33 @@ def init(
 @options.slot_dir
 @options.rebuild
 @options.model_size
+@options.reconfigure
 @options.json
-def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
+def join(*, token: str, home: Home, as_json: bool, reconfigure: bool = False, **given: Any) -> None:
     """Enroll this host in a cluster.
 
     TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input. Then run 'patchswarm daemon'.
     'patchswarm serve' does both by itself. A home whose certificate has expired rejoins, and keeps its weights.
+    With --reconfigure, it can run before every start of the daemon, and it waits for the head as 'serve' does.
     """
     from ...config.schema import Config
     from ...pki.identity import Identity
+    from ...telemetry import logs
     from . import joining
+    from .reconfigure import changes_for
 
     token = read_token(token)
-    if not (home.is_initialised() and (given["address"] or joining.is_expiring(home))):
+    if not (reconfigure or (home.is_initialised() and (given["address"] or joining.is_expiring(home)))):
         _introduce(home, *enroll(token, home, quiet=as_json, **given), as_json=as_json)
         return
-    home.check()
-    how = "rejoined with its settings" if joining.refresh(home, token, given["address"]) else "stays"
+    logs.configure("warning", "json" if as_json else "auto")
+    if joining.make_home(home, lambda: enroll(token, home, quiet=as_json, **given)):
+        how = "created"
+    else:
+        home.check()
+        changes = changes_for(home, given, reconfigure=reconfigure)
+        has_rejoined = joining.refresh(home, token, given["address"], changes=changes, waits=reconfigure)
+        how = "reconfigured" if changes else "rejoined with its settings" if has_rejoined else "stays"
     _introduce(home, Identity.load(home).node_id, Config.load(home), as_json=as_json, how=how)
 
 
@@ -209,6 +219,7 @@ def enroll(
 
     import uvloop
 
+    from ...config.proxy import split_exceptions
     from ...mirror.head_address import AddressReader
     from ...net.offline_record import announce_enrolled
     from ...pki import enrollment
@@ -229,7 +240,7 @@ def enroll(
             told=told,
             locate=AddressReader(),
             proxy=proxy,
-            no_proxy=tuple(entry for each in no_proxy for entry in each.replace(",", " ").split()),
+            no_proxy=split_exceptions(no_proxy),
         )
         joined = uvloop.run(with_deferred_signals(joining))
         asyncio.run(announce_enrolled(home, joined))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -15,19 +15,20 @@ from .. import options, sections
 from ..cluster import setup
 from ..connect import config_of, require_here, socket_of
 
+if TYPE_CHECKING:
+    from ....protocol.wire.enrollment import Token
+
 _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
-_HEAD_S: Final = 60.0
-"""How long a join waits for a head that restarts."""
 
 
 @click.command(
     cls=sections.Command,
     example="patchswarm route --stream qwen --listen 127.0.0.1:8100",
     sections={
-        "Common options": "--stream --listen --join --max-lag",
-        "Network (only when joining)": "--site --peer-listen --advertise --address --proxy",
+        "Common options": "--stream --listen --join --reconfigure --max-lag",
+        "Network (when joining or reconfiguring)": "--site --peer-listen --advertise --address --proxy",
         "Balancing and retries": "--balance --session-header --retry-buffer --retry-memory",
-        "Limits": "--max-connections --read-timeout --grace",
+        "Limits": "--max-connections --read-timeout --grace --shutdown-delay",
         "Access": "--control-from --ca-file --tls-cert --tls-key",
         "Your own HAProxy": "--haproxy-socket --print-config",
     },
@@ -41,6 +42,7 @@ _HEAD_S: Final = 60.0
     help="Join the cluster the first time, and run a daemon that keeps no weights; '-' reads standard input. A token "
     "from 'patchswarm invite --publish STREAM' also allows pause, abort and update calls.",
 )
+@options.reconfigure
 @click.option("--proxy", default="", metavar="URL", help="HTTP proxy for this node's connections to other nodes.")
 @click.option("--site", default="routers", metavar="NAME", callback=options.site, help="This node's location.")
 @click.option(
@@ -109,6 +111,13 @@ _HEAD_S: Final = 60.0
     "--grace", "grace_s", type=options.DURATION, default="25s", help="Time that running requests get after SIGTERM."
 )
 @click.option(
+    "--shutdown-delay",
+    "shutdown_delay_s",
+    type=options.DURATION,
+    default="0",
+    help="After SIGTERM, keep taking requests for this long, while a load balancer drops this router. --grace follows.",
+)
+@click.option(
     "--control-from",
     multiple=True,
     metavar="NETWORK",
@@ -156,9 +165,10 @@ def route(
     from ...telemetry import logs
 
     source = click.get_current_context().get_parameter_source
-    network = {name: settings.pop(name) for name in ("site", "peer_listen", "advertise", "address", "proxy")}
+    names = "site", "peer_listen", "advertise", "address", "proxy", "reconfigure"
+    network = {name: settings.pop(name) for name in names}
     if token is None and any(source(name) is click.core.ParameterSource.COMMANDLINE for name in network):
-        raise BadInputError("--site, --peer-listen, --advertise, --proxy and --address need --join")
+        raise BadInputError("--site, --peer-listen, --advertise, --proxy, --address and --reconfigure need --join")
     try:
         router = RouterConfig(listen=parse_address(listen), **settings)
     except ValueError as error:
@@ -193,30 +203,37 @@ def _join(home: Home, token: str, stream: str, socket: Path | None, network: dic
     """Make the home a member that follows no stream. One that has joined needs the head only if it has expired."""
     import structlog
 
-    from ....protocol.wire.enrollment import TokenError, decode_token
     from ...config.schema import Node
     from ...pki.publish_right import PublishRight
     from ...runtime.ports import require_free
     from ..cluster import joining, leftovers
+    from ..cluster.reconfigure import changes_for
 
-    log, listen = structlog.get_logger(), network.pop("peer_listen")
+    log, reconfigure = structlog.get_logger(), network.pop("reconfigure")
     leftovers.set_aside(home)
     if home.is_initialised():
-        joining.refresh(home, token, network["address"], _HEAD_S)
-        node = config_of(home).node
-        if listen not in (None, node.listen) or network["advertise"] not in ((), node.advertise):
-            log.warning("ignoring --peer-listen and --advertise: this node has joined", remedy=f"edit {home.config}")
+        decoded = _decode(token, stream) if reconfigure else None
+        joining.refresh(home, token, network["address"], changes=changes_for(home, network, reconfigure=reconfigure))
+        if decoded and decoded.publish and not config_of(home).streams.follow:
+            joining.adopt_right(home, decoded)
     else:
-        try:
-            right = decode_token(token).publish
-        except TokenError as error:
-            raise BadInputError(f"--join: {error}") from None
-        if right and right[0] != stream:
-            raise BadInputError(f"the token is for stream {right[0]}, not {stream}")
+        right, listen = _decode(token, stream).publish, network.pop("peer_listen")
         if address := Node().listen if listen is None else listen:
             require_free(*parse_address(address), "--peer-listen")
         settings = network | {"listen": address, "socket": socket, "quiet": as_json, "streams": {"follow": ()}}
-        if joining.make_home(home, lambda: setup.enroll(token, home, **settings), _HEAD_S):
+        if joining.make_home(home, lambda: setup.enroll(token, home, **settings)):
             log.info("joined", home=home.root, control_calls="allowed" if right else "need 'patchswarm control grant'")
     if not config_of(home).streams.follow and os.access(home.keys, os.W_OK):
         PublishRight.delete(home.keys)  # with it, the daemon would pass for a trainer's, which has part of the weights
+
+
+def _decode(text: str, stream: str) -> Token:
+    from ....protocol.wire.enrollment import TokenError, decode_token
+
+    try:
+        token = decode_token(text)
+    except TokenError as error:
+        raise BadInputError(f"--join: {error}") from None
+    if token.publish and token.publish[0] != stream:
+        raise BadInputError(f"the token is for stream {token.publish[0]}, not {stream}")
+    return token

@@ -70,8 +70,8 @@ class _Serve(sections.Command):
     sections={
         "Common options": "--stream --engine --engine-env --join --site --address --base --gateway-listen",
         "The engine": "--lora --engine-port --group-port --max-starts",
-        "Storage and status page (only when joining)": "--slot-dir --rebuild --model-size --status-page",
-        "Network (only when joining)": "--listen --advertise --proxy --no-proxy",
+        "Storage and status page (when joining or reconfiguring)": "--slot-dir --rebuild --model-size --status-page",
+        "Network (when joining or reconfiguring)": "--listen --advertise --proxy --no-proxy --reconfigure",
         "Updates": UPDATES,
         "Requests": REQUESTS,
         "Access to the gateway": f"--gateway-advertise {ACCESS}",
@@ -177,6 +177,7 @@ def serve(
     if not gateway_listen:
         raise BadInputError("--gateway-listen is empty", remedy="give HOST:PORT")
     joining = {option.name: given.pop(option.name) for option in _JOIN}
+    reconfigure = joining.pop("reconfigure")
     given |= {"engine": engine, "engine_url": "http://engine", "stream": stream, "listen": gateway_listen}
     given["advertise"] = given.pop("gateway_advertise")
 
@@ -217,8 +218,8 @@ def serve(
     _report_support(command)
 
     if home.is_initialised():
-        config = connect.config_of(home)  # another serve may have joined meanwhile
-        _check_joined(home, config, token, joining)
+        _refresh(home, token, joining, early.streams, reconfigure=reconfigure)
+        config = connect.config_of(home)
     elif token:
         token = setup.read_token(token)
         _refuse_publish_token(token)
@@ -341,19 +342,13 @@ def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None
         )
 
 
-def _check_joined(home: Home, config: Config, token: str | None, joining: dict[str, Any]) -> None:
-    """Rejoin if that is needed, and warn of options that only a new home would get."""
+def _refresh(home: Home, token: str | None, joining: dict[str, Any], streams: list[str], *, reconfigure: bool) -> None:
+    """Apply the options of `join` to a home that has joined, or warn of them. Rejoin if that is needed."""
     import structlog
 
     from ..cluster.joining import refresh
+    from ..cluster.reconfigure import changes_for
 
-    if refresh(home, token, joining["address"]):
+    changes = changes_for(home, joining, reconfigure=reconfigure, streams=streams)
+    if refresh(home, setup.read_token(token) if token and reconfigure else token, joining["address"], changes=changes):
         structlog.get_logger().info("rejoined with a new certificate", home=home.root)
-    stored = {name: getattr(config.node, name) for name in ("site", "listen", "advertise", "proxy")}
-    stored |= {"slot_dir": config.storage.slot_dir, "rebuild": config.storage.rebuild, "status_page": config.local.tcp}
-    wanted = joining | {"slot_dir": joining["slot_dir"] and joining["slot_dir"].expanduser().absolute()}
-    unset = {"listen": (None,)}
-    ignored = [name for name in stored if wanted[name] not in (stored[name], *unset.get(name, (None, "", ())))]
-    if ignored and os.access(home.config, os.R_OK):
-        flags = ", ".join(f"--{name.replace('_', '-')}" for name in ignored)
-        structlog.get_logger().warning(f"ignoring {flags}: this host has joined", remedy=f"edit {home.config}")

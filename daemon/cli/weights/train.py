@@ -89,7 +89,7 @@ def train(
     from ....protocol.wire.enrollment import TokenError, decode_token
     from ...client.job import job_name
     from ...pki.publish_right import PublishRight
-    from ...serve.train import Training, free_memory, join_limit_s, seat_in
+    from ...serve.train import Training, free_memory, seat_in
     from ...telemetry import logs
     from ..cluster import joining
 
@@ -110,7 +110,7 @@ def train(
     with seat_in(folder, name, job, _is_usable) as seat:
         if seat.is_owner:
             if seat.home.is_initialised():
-                joining.refresh(seat.home, text, address, join_limit_s(seat.home))
+                joining.refresh(seat.home, text, address)
             else:
                 enroll = partial(
                     setup.enroll,
@@ -124,7 +124,7 @@ def train(
                     proxy=proxy,
                     no_proxy=no_proxy,
                 )
-                joining.make_home(seat.home, enroll, join_limit_s(seat.home))
+                joining.make_home(seat.home, enroll)
             PublishRight(stream, token.issuer, job).save(seat.home.keys)
         try:
             code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))

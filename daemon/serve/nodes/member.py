@@ -114,8 +114,10 @@ class MemberNode:
     async def answering(self, given: GatewayConfig) -> AsyncIterator[None]:
         """Answer GET /health at the gateway's address, so that all nodes can have the same probes."""
 
-        async def health(_request: web.Request) -> web.Response:
-            reasons = ["this node is stopping"] if self._state.leaving else [self._problem] if self._problem else []
+        async def health(request: web.Request) -> web.Response:
+            # A rolling update replaces node 0 last, and only once the others are ready.
+            problem = "" if request.query.get("waiting") == "ok" else self._problem
+            reasons = ["this node is stopping"] if self._state.leaving else [problem] if problem else []
             return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
 
         async def elsewhere(_request: web.Request) -> web.Response:

@@ -13,8 +13,8 @@ from daemon.mirror.test_head_state import heads, place, quick, session  # noqa: 
 from daemon.single import until
 from golden.protocol_examples import public
 
-from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli import app
+from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import HomeError, UnreachableError
 from patchswarm.daemon.mirror import head_address
@@ -208,7 +208,7 @@ async def test_invite_warns_of_a_token_that_an_unfenced_mirror_lacks(heads):
     async def warns():
         return "cannot find a head that has moved" in (await asyncio.to_thread(command, heads, "invite")).stderr
 
-    backup._change_config(heads.home, {"mirror": {"fence": False}})
+    schema.change(heads.home, {"mirror": {"fence": False}})
     assert await warns()
     async with heads.running():
         assert not await warns()

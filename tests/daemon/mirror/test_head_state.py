@@ -23,6 +23,7 @@ from support.streams import read_tree
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli.cluster.keys import mirror_change
 from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionError
+from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError, UnreachableError
@@ -53,7 +54,7 @@ class Heads:
     def __init__(self, root, place):
         self.root, self.place, self.names = root, place, map(str, itertools.count())
         self.home, _ = a_head(root, place)
-        backup._change_config(self.home, {"mirror": {"url": place.write, "fence": True}})
+        schema.change(self.home, {"mirror": {"url": place.write, "fence": True}})
         self.back_up()
 
     def back_up(self):
@@ -356,7 +357,7 @@ async def test_a_late_mirror_that_is_older_than_the_backup_revives_no_right(head
 
 
 async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_again(heads, root):
-    backup._change_config(heads.home, {"mirror": {"url": "", "fence": False}})
+    schema.change(heads.home, {"mirror": {"url": "", "fence": False}})
     async with heads.running() as head:
         history, mirror = head.node.service.history, head.node._mirroring.pins
         await history.pin(STREAM, await published(head, root, 0))
@@ -368,7 +369,7 @@ async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_aga
 
 
 async def test_a_plain_restore_without_a_fence_does_not_need_the_store(heads):
-    backup._change_config(heads.home, {"mirror": {"fence": False}})
+    schema.change(heads.home, {"mirror": {"fence": False}})
     token = heads.invite()
     async with heads.running() as head:
         await head.driver.set_grants((bytes(32),))

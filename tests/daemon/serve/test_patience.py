@@ -11,6 +11,7 @@ from daemon.nodes import make_head
 from support.streams import model, write_tree
 
 from patchswarm import AsyncClient
+from patchswarm.daemon.cli.cluster import joining
 from patchswarm.daemon.client.errors import NotRunningError, UnavailableError
 from patchswarm.daemon.errors import HomeError, RefusedError, UnreachableError
 from patchswarm.daemon.serve import daemon, main, patience, train, weights
@@ -123,9 +124,9 @@ def test_train_gives_up_on_a_lock_that_a_frozen_task_holds(root, clock):
 
 
 def test_only_a_requeued_job_waits_long_to_join(root, monkeypatch):
-    assert train.join_limit_s(train.Home.at(root)) == 60
+    assert joining.head_limit_s(train.Home.at(root)) == 60
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert train.join_limit_s(train.Home.at(root)) == 1800
+    assert joining.head_limit_s(train.Home.at(root)) == 1800
 
 
 @pytest.mark.timeout(30)
