@@ -1,0 +1,71 @@
+# A torchrun trainer on several pods, in the namespace of the release "run". Change the lines marked EDIT.
+# When a pod fails, all ranks start again, so train.py must save and load its own checkpoints.
+apiVersion: v1
+kind: Service
+metadata: {name: trainer}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {batch.kubernetes.io/job-name: trainer}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: trainer}
+spec:
+  completionMode: Indexed
+  completions: &pods 2 # EDIT, together with --nnodes
+  parallelism: *pods
+  backoffLimit: 1000 # one failure counts once for each pod
+  template:
+    spec:
+      subdomain: trainer
+      restartPolicy: OnFailure
+      terminationGracePeriodSeconds: 600 # the pod ends as soon as its last step has left
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: trainer
+          image: registry.example.com/trainer:1 # EDIT: your trainer's image, with patchswarm installed
+          command:
+            - patchswarm
+            - train
+            - --dir=/scratch/patchswarm
+            - --
+            - torchrun
+            - --nnodes=2 # EDIT
+            - --nproc-per-node=gpu
+            - --node-rank=$(INDEX)
+            - --master-addr=trainer-0.trainer
+          args: [train.py] # EDIT
+          resources: # EDIT: the disk needs 3.35 times this pod's share of the model, plus what the trainer downloads
+            requests: {ephemeral-storage: 100Gi}
+            limits: {nvidia.com/gpu: 8}
+          envFrom:
+            - configMapRef: {name: run-trainer}
+          env:
+            - name: PATCHSWARM_JOIN_TOKEN
+              valueFrom: {secretKeyRef: {name: run-publish, key: token}}
+            - name: PATCHSWARM_JOB # a new Job supersedes all earlier ones
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
+            - name: PATCHSWARM_POD # a new pod supersedes the one that it replaces
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+            - name: INDEX
+              valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+            - {name: HOME, value: /scratch}
+            - {name: USER, value: trainer} # torch needs a name, and the image may have none for this user
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: scratch, mountPath: /scratch}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - {name: scratch, emptyDir: {}}
+        - {name: shm, emptyDir: {medium: Memory}}
