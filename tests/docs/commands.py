@@ -161,10 +161,10 @@ def check_pip(words):
 
 
 def check_files(words):
-    """Raise WrongError unless the files of the repository that `-f` names are there."""
-    for at, word in enumerate(words[:-1]):
-        if word == "-f" and not (ROOT / words[at + 1]).is_file():
-            raise WrongError(f"{words[at + 1]}: no such file")
+    """Raise WrongError unless the files of the repository that the command names are there."""
+    for word in words:
+        if word.startswith("scripts/") and not (ROOT / word).exists():
+            raise WrongError(f"{word}: no such file")
 
 
 def check_sbatch(words):
@@ -176,7 +176,8 @@ def check_sbatch(words):
     check_patchswarm(["serve", *words[at + 1 :]])
 
 
-CHECKS = {"sbatch": check_sbatch, "curl": check_curl, "pip": check_pip, "kubectl": check_files, "podman": check_files}
+CHECKS = {"sbatch": check_sbatch, "curl": check_curl, "pip": check_pip}
+CHECKS |= dict.fromkeys(("helm", "kubectl", "podman", "sky"), check_files)
 
 
 def check_name(dotted):

@@ -46,7 +46,7 @@ EXAMPLES = {
 
 _PACKAGING = ("tests/scripts/test_packaging.py",)
 _INSTALL = ("tests/scripts/test_install.py",)
-_CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
+_CLUSTER = Read("needs a cluster", ("scripts/test_kubernetes",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _TRAINER_CALLS = Read("needs the framework and its engines", ("tests/engines/test_trainers.py",))
 _CHECK = Read("needs the engine", ("tests/engines/test_check.py",))
@@ -81,15 +81,13 @@ SHELL = {
         ),
         **dict.fromkeys(("sudo scripts/install", "sudo /opt", "sudo systemctl"), Read("needs systemd", _INSTALL)),
         "export PATCHSWARM_HOME": Read("needs two machines"),
-        "export PATCHSWARM_JOIN_TOKEN": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
+        "export PATCHSWARM_JOIN_TOKEN=TOKEN ": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
         "podman build": _PODMAN,
-        **dict.fromkeys(("kubectl apply", "kubectl delete", "kubectl exec"), _CLUSTER),
+        "export PATCHSWARM_JOIN_TOKEN=TOKEN\nsky": Read("needs a cloud", ("tests/scripts/test_skypilot.py",)),
     },
     "docs/reference/operations.md": {
         "sudo sysctl": Read("changes the host's kernel"),
         "run()": _PODMAN,
-        "patchswarm init": _CLUSTER,
-        "kubectl apply": _CLUSTER,
     },
     "docs/reference/frameworks.md": {
         "python3 -m verl.trainer.main_ppo": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
@@ -166,7 +164,10 @@ SHELL = {
     "docs/reference/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/patch-size.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
-    "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},
+    "docs/upgrading.md": {
+        "sudo scripts/install": Read("needs systemd", _INSTALL),
+        **dict.fromkeys(("helm template", "helm install"), _CLUSTER),
+    },
 }
 
 
