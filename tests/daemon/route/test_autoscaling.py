@@ -1,12 +1,10 @@
-"""The router's metrics, and the query of the autoscaling example in a real Prometheus."""
+"""The router's metrics, and the chart's autoscaling query in a real Prometheus."""
 
 import asyncio
 import contextlib
 import json
-import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -15,6 +13,7 @@ from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import head_of, member_of
 from local_fleet import free_port
 from prometheus_client.parser import text_string_to_metric_families
+from support.chart import render
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -82,9 +81,8 @@ async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(root, monke
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
-def test_the_example_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/reference/operations.md").read_text()
-    example = pytest.importorskip("yaml").safe_load(re.search(r"```yaml\n(apiVersion: keda.*?)```", page, re.DOTALL)[1])
+def test_the_chart_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path):
+    scaler = render(monitoring={"enabled": True}, autoscaling={"enabled": True})["ScaledObject", "run-serve"]
     reports = LoadReport(1, 80, 64, 16, 90), LoadReport(1, 10, 10, 0, 20)
     servers = tuple(ServerStats(name=str(number), id=number, report=each) for number, each in enumerate(reports))
     busy = [Stats(servers=servers, queued=queued) for queued in (100, 30)]
@@ -92,13 +90,17 @@ def test_the_example_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path)
 
     def case(routers, expected):
         """Each router has its counters at the first scrape, and at all later ones."""
-        series = []
+        series = [
+            {"series": f"patchswarm_route_queued_requests{{{other}}}", "values": "1000+0x9"}
+            for other in ('namespace="rl",release="other"', 'namespace="other",release="run"')
+        ]
         for number, times in enumerate(routers):
+            target = {"instance": number, "namespace": "rl", "release": "run"}
             before, after = (samples(render_metrics("qwen", each, None, 2).decode()) for each in times)
             for old, new in zip(before, after, strict=True):
-                labels = ",".join(f'{name}="{value}"' for name, value in (old.labels | {"instance": number}).items())
+                labels = ",".join(f'{name}="{value}"' for name, value in (old.labels | target).items())
                 series.append({"series": f"{old.name}{{{labels}}}", "values": f"{old.value} {new.value}+0x8"})
-        query = example["spec"]["triggers"][0]["metadata"]["query"]
+        query = scaler["spec"]["triggers"][0]["metadata"]["query"]
         check = {"expr": query, "eval_time": "1m", "exp_samples": [{"labels": "{}", "value": expected}]}
         return {"interval": "15s", "input_series": series, "promql_expr_test": [check]}
 

@@ -1,0 +1,64 @@
+{{- /* The rules that the schema cannot state, or could not explain. This file renders nothing. */}}
+{{- $values := .Values }}
+{{- $stream := include "patchswarm.stream" . | required "set stream to the name that the trainer publishes, such as policy" }}
+{{- $_ := required "set image to one that was built from Containerfile.engine" $values.image }}
+{{- $_ := include "patchswarm.modelBytes" . }}
+{{- if not (regexMatch "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$" $stream) }}
+  {{- fail (printf "stream is %q; use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit" $stream) }}
+{{- end }}
+
+{{- $shared := "stream|site|join|home|socket|grace|tls-cert" }}
+{{- range $section, $owned := dict
+  "engine" "nnodes|node[-_]rank|master[-_]addr|dist-init-addr|model|model-path|host|port"
+  "hosts" (print $shared "|engine|model-size|base|gateway-listen|")
+  "routers" (print $shared "|listen|peer-listen")
+}}
+  {{- range toStrings (get $values $section).args }}
+    {{- if regexMatch (printf "^--(%s)(=|$)" $owned) . }}
+      {{- fail (printf "%s.args cannot have %s, because the chart decides that; see values.yaml" $section (splitList "=" . | first)) }}
+    {{- else if regexMatch "^--?[\\w.-]+\\s" . }}
+      {{- fail (printf "%s.args has a space after %s; write --NAME=VALUE, with one argument in each item" $section (regexFind "^\\S+" .)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $values.hosts.resources }}
+  {{- if and (kindIs "map" .) (hasKey . $values.engine.gpuResource) }}
+    {{- fail (printf "set engine.gpus instead of %s in hosts.resources" $values.engine.gpuResource) }}
+  {{- end }}
+{{- end }}
+
+{{- $expose := $values.expose }}
+{{- if $values.join.secret }}
+  {{- if eq (toString $values.site) "" }}
+    {{- fail "join.secret needs site. Hosts of one site must reach each other, so give each cluster its own" }}
+  {{- else if or $expose.type $expose.head $values.mirror.url $values.head.replaceable $values.autoscaling.enabled }}
+    {{- fail "join.secret installs only hosts; expose, mirror.url, head.replaceable and autoscaling belong to the release with the head" }}
+  {{- end }}
+{{- end }}
+{{- if or $expose.head $expose.routers }}
+  {{- $addresses := list }}
+  {{- range prepend $expose.routers $expose.head | compact }}
+    {{- $addresses = append $addresses (include "patchswarm.address" .) }}
+    {{- if and (eq $expose.type "NodePort") (not (regexMatch ":[0-9]+$" .)) }}
+      {{- fail (printf "with expose.type NodePort, %s needs its node port, as in %s:30340" . .) }}
+    {{- end }}
+  {{- end }}
+  {{- if or (not $expose.head) (ne (len $expose.routers) (int $values.routers.replicas)) (ne (len (uniq $addresses)) (len $addresses)) }}
+    {{- fail (printf "give expose.head one address and expose.routers %d, all different, because hosts dial each router" (int $values.routers.replicas)) }}
+  {{- end }}
+{{- end }}
+
+{{- if $values.autoscaling.enabled }}
+  {{- if not $values.monitoring.enabled }}
+    {{- fail "autoscaling needs monitoring.enabled, because it reads the routers' metrics" }}
+  {{- else if gt (int $values.engine.pods) 1 }}
+    {{- fail "autoscaling needs engine.pods=1, because KEDA scales only one StatefulSet" }}
+  {{- else if gt (int $values.autoscaling.minReplicas) (int $values.autoscaling.maxReplicas) }}
+    {{- fail "autoscaling.minReplicas is above autoscaling.maxReplicas" }}
+  {{- end }}
+{{- end }}
+
+{{- $dropped := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-serve-rank%d" (include "patchswarm.name" .) (int $values.engine.pods)) }}
+{{- if and (dig "spec" "replicas" 0 $dropped) $values.hosts.replicas }}
+  {{- fail "a lower engine.pods stops all engines at once. To do that, set hosts.replicas=0 too, and raise it afterwards" }}
+{{- end }}

@@ -1,0 +1,295 @@
+"""The Helm chart, without a cluster. tests/kubernetes runs it."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from support.chart import CHART, HelmError, helm, process_of, render
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.schema import DEFAULT_PORT, Gateway
+from patchswarm.daemon.config.units import Size
+from patchswarm.daemon.serve.daemon import STOP_S as DAEMON_STOP_S
+from patchswarm.daemon.serve.engine import STOP_S as ENGINE_STOP_S
+from patchswarm.daemon.serve.placement import Placement
+
+DEPLOY = CHART.parents[1]
+IMAGES = [(DEPLOY / "container" / name).read_text() for name in ("Containerfile", "Containerfile.engine")]
+POD = {
+    "env": {"HF_TOKEN": {"secretKeyRef": {"name": "hub", "key": "token"}}, "NCCL_IB_DISABLE": 0},
+    "volumes": [{"name": "models", "persistentVolumeClaim": {"claimName": "models"}}],
+    "volumeMounts": [{"name": "models", "mountPath": "/models"}],
+    "podLabels": {"team": 7},
+    "podAnnotations": {"example.com/evict": False},
+    "nodeSelector": {"example.com/present": True},
+    "tolerations": [{"key": "spot", "operator": "Exists"}],
+    "priorityClassName": "high",
+    "resources": {"limits": {"memory": "1Gi"}},
+}
+LAYOUTS = {
+    "default": {},
+    "everything": {
+        "head": POD | {"replaceable": True, "image": "small"},
+        "routers": POD | {"args": ["--max-lag", 2]},
+        "hosts": POD | {"base": "/models/base"},
+        "engine": {"gpus": 0},
+        "storageClass": "fast",
+        "imagePullSecrets": ["one", {"name": "two"}],
+        "serviceAccount": {"annotations": {"example.com/role": "mirror"}},
+        "mirror": {"url": "s3://bucket/run", "secret": "store"},
+        "expose": {"type": "LoadBalancer", "head": "head.example", "routers": ["a.example", "b.example:443"]},
+        "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
+        "autoscaling": {"enabled": True},
+    },
+    "second-cluster": {"join": {"secret": "copy"}, "site": "b", "engine": {"name": "sglang", "pods": 2, "gpus": 8}},
+}
+layouts = pytest.mark.parametrize("values", LAYOUTS.values(), ids=LAYOUTS)
+
+
+def workloads(objects):
+    return {name: each for (kind, name), each in objects.items() if kind in ("StatefulSet", "Deployment")}
+
+
+def templates(objects):
+    return {name: each["spec"]["template"] for name, each in workloads(objects).items()}
+
+
+def options_of(workload, index=0):
+    """Parse a pod's command with the real CLI."""
+    words, environment = process_of(workload, index)
+    if words[0] == "sh":
+        words[2] = words[2].replace("exec ", r"printf '%s\n' ")
+        words = subprocess.check_output(words, env=environment, text=True).splitlines()
+    program, command, *arguments = words
+    assert program == "patchswarm"
+    return main.commands[command].make_context(command, arguments).params
+
+
+def selects(selector, labels):
+    return selector.get("matchLabels", {}).items() <= labels.items() and all(
+        (labels.get(each["key"]) in each["values"]) == (each["operator"] == "In")
+        for each in selector.get("matchExpressions", [])
+    )
+
+
+def test_the_chart_passes_lint():
+    assert "0 chart(s) failed" in helm("lint", "--strict", CHART, **LAYOUTS["everything"])
+
+
+@pytest.mark.parametrize(("layout", "version"), list(zip(LAYOUTS, ("1.37", "1.29", "1.33"), strict=True)))
+def test_every_object_is_valid(layout, version):
+    checker = pytest.importorskip("kubernetes_validate")
+    for (kind, _), each in render(**LAYOUTS[layout]).items():
+        if kind not in ("PodMonitor", "PrometheusRule", "ScaledObject"):
+            checker.validate(each, version, strict=True)
+
+
+@layouts
+def test_pods_are_restricted_and_agree_with_the_images(values):
+    for name, workload in workloads(render(**values)).items():
+        pod = workload["spec"]["template"]["spec"]
+        rights, (container,) = pod["securityContext"], pod["containers"]
+        claims = {each["metadata"]["name"] for each in workload["spec"].get("volumeClaimTemplates", [])}
+        assert (rights["runAsNonRoot"], rights["seccompProfile"]) == (True, {"type": "RuntimeDefault"})
+        assert "fsGroup" not in rights or (claims and rights["fsGroupChangePolicy"] == "OnRootMismatch")
+        assert not re.search(r'"host(Path|Network|PID|IPC|Port)"', json.dumps(pod))
+        assert not pod["enableServiceLinks"]
+        assert name == "run-head" or not pod["automountServiceAccountToken"]
+        for each in (container, *pod.get("initContainers", [])):
+            assert each["securityContext"] == {
+                "allowPrivilegeEscalation": False,
+                "readOnlyRootFilesystem": True,
+                "capabilities": {"drop": ["ALL"]},
+            }
+            assert {mount["name"] for mount in each["volumeMounts"]} <= claims | {v["name"] for v in pod["volumes"]}
+        assert container["ports"][0]["containerPort"] == DEFAULT_PORT
+        for image in IMAGES:
+            written = json.loads(re.search(r"^VOLUME (.+)$", image, re.MULTILINE)[1])
+            assert {*written, "/tmp"} <= {each["mountPath"] for each in container["volumeMounts"]}
+            assert f"USER {rights['runAsUser']}:{rights['runAsGroup']}" in image
+
+
+@layouts
+def test_commands_parse_and_have_the_time_to_start_and_to_stop(values):
+    for name, workload in workloads(render(**values)).items():
+        given, pod = options_of(workload), workload["spec"]["template"]["spec"]
+        if name != "run-head":
+            stop_s = 5 + DAEMON_STOP_S + (ENGINE_STOP_S if "serve" in name else given["shutdown_delay_s"])
+            assert pod["terminationGracePeriodSeconds"] > given["grace_s"] + stop_s
+            startup, liveness = (pod["containers"][0][probe] for probe in ("startupProbe", "livenessProbe"))
+            join_s = int(process_of(workload)[1]["PATCHSWARM_RETRY_S"])
+            assert startup["periodSeconds"] * startup["failureThreshold"] > join_s
+            assert "/health" not in str([startup, liveness])
+
+
+def test_the_systemd_unit_has_the_time_to_stop_too():
+    unit = (DEPLOY / "systemd/patchswarm-serve.service").read_text()
+    needed_s = Gateway().grace_s + 5 + ENGINE_STOP_S + DAEMON_STOP_S
+    assert int(re.search(r"^TimeoutStopSec=(\d+)s$", unit, re.MULTILINE)[1]) > needed_s
+
+
+def test_no_token_is_rendered_and_hosts_cannot_publish():
+    objects = render()
+    secrets = {name: each for (kind, name), each in objects.items() if kind == "Secret"}
+    assert secrets.keys() == {"run-head", "run-join", "run-publish"}
+    assert not any(each.keys() & {"data", "stringData"} for each in secrets.values())
+    assert process_of(objects["StatefulSet", "run-route"])[1]["PATCHSWARM_ROUTE_JOIN"] == "run-publish/token"
+    assert process_of(objects["StatefulSet", "run-serve"])[1]["PATCHSWARM_JOIN_TOKEN"] == "run-join/token"
+    assert "run-publish" not in str(objects["StatefulSet", "run-serve"])
+
+
+@pytest.mark.parametrize("size", ["16GB", "16Gi", "1.5TB", "500 GB", "0.5 mib", 16_000_000_000])
+def test_sizes_mean_what_they_mean_to_the_cli(size):
+    assert options_of(render(modelSize=size)["StatefulSet", "run-serve"])["model_bytes"] == Size.parse(size)
+
+
+def test_a_terabyte_fits_on_a_thousand_hosts():
+    hosts = render(modelSize="1TB", hosts={"replicas": 1000, "base": "owner/model"})["StatefulSet", "run-serve"]["spec"]
+    home, cache = (Size.parse(c["spec"]["resources"]["requests"]["storage"]) for c in hosts["volumeClaimTemplates"])
+    assert 2.35e12 < home < 2.6e12
+    assert 1.1e12 < cache < 1.2e12
+    assert (hosts["replicas"], hosts["podManagementPolicy"]) == (1000, "Parallel")
+
+
+def test_a_limit_replaces_the_default_request_and_no_gpu_is_asked_for():
+    resources = templates(render(**LAYOUTS["everything"]))["run-serve"]["spec"]["containers"][0]["resources"]
+    assert resources["limits"] == {"memory": "1Gi"}
+    assert "memory" not in resources["requests"]
+
+
+def test_text_stays_text():
+    texts = ['--config={"a": [1, "b c"]}', "it's #1: $(POD_NAME) $$ `id` {{ .x }}", "two\nlines\\", "", "no"]
+    env = {f"V{index}": text for index, text in enumerate(texts)}
+    objects = render(stream=20270102, site="a: #b", engine={"args": [*texts, 1048576, 0.9]}, hosts={"env": env})
+    hosts = objects["StatefulSet", "run-serve"]
+    assert options_of(hosts)["arguments"] == (*texts, "1048576", "0.9")
+    assert process_of(hosts)[1].items() >= env.items()
+    for given in map(options_of, workloads(objects).values()):
+        assert (given["stream"], given["site"]) == ("20270102", "a: #b")
+    assert objects["ConfigMap", "run-trainer"]["data"]["PATCHSWARM_STREAM"] == "20270102"
+
+
+def test_releases_with_long_names_share_no_name_and_select_only_their_own_pods():
+    one, other = (render(f"7b.{'x' * 49}{end}", "1" * 63, **LAYOUTS["everything"]) for end in "ab")
+    assert not one.keys() & other.keys()
+    for (kind, name), each in one.items():
+        assert re.fullmatch(r"[a-z][a-z0-9-]*", name)
+        assert len(name) <= (52 if kind == "StatefulSet" else 63)
+        assert each["metadata"]["namespace"] == "1" * 63
+        spec = each.get("spec", {})
+        if selector := spec.get("selector") or spec.get("podSelector"):
+            wanted = selector.get("matchLabels", selector)
+            wanted.pop("statefulset.kubernetes.io/pod-name", None)
+            for objects in (one, other):
+                found = any(wanted.items() <= pod["metadata"]["labels"].items() for pod in templates(objects).values())
+                assert found == (objects is one), name
+    assert all(len(address) <= 128 for each in workloads(one).values() for address in options_of(each)["advertise"])
+
+
+def test_unrelated_changes_restart_no_engine(tmp_path):
+    newer = Path(shutil.copytree(CHART, tmp_path / "patchswarm"))
+    (newer / "Chart.yaml").write_text("{apiVersion: v2, name: patchswarm, version: 9.0.0}")
+    changes = {key: LAYOUTS["everything"][key] for key in ("routers", "expose")} | {"head": POD}
+    before = templates(render(engine={"pods": 2}))
+    after = templates(render(chart=newer, engine={"pods": 2}, hosts={"replicas": 0}, **changes))
+    assert {name for name in before if before[name] == after[name]} == {"run-serve", "run-serve-rank1"}
+
+
+@pytest.mark.parametrize(("values", "size"), [({"engine": {"pods": 2}}, "2"), (LAYOUTS["second-cluster"], "16")])
+def test_pods_of_one_ordinal_and_one_image_are_one_engine(values, size):
+    tokens = set()
+    for objects in (render(**values), render(**values, image="newer")):
+        ranks = [objects["StatefulSet", name] for name in ("run-serve", "run-serve-rank1")]
+        for engine in range(2):
+            (token,) = {process_of(each, engine)[1]["PATCHSWARM_GROUP_TOKEN"] for each in ranks}
+            tokens.add(token)
+            for rank, each in enumerate(ranks):
+                given = {word[2:].split("=")[0]: word.split("=")[1:] for word in options_of(each, engine)["arguments"]}
+                first = f"run-serve-{engine}.run-serve.rl.svc.cluster.local"
+                assert Placement.of(values["engine"].get("name", "vllm"), given) == Placement(2, rank, first)
+                assert given["tensor-parallel-size"] == [size]
+    assert len(tokens) == 4
+
+
+def test_a_parallel_size_of_the_user_replaces_the_default():
+    hosts = render(engine={"gpus": 8, "args": ["-dp", 8]})["StatefulSet", "run-serve"]
+    assert options_of(hosts)["arguments"] == ("-dp", "8")
+
+
+def test_who_may_connect():
+    objects = render(engine={"pods": 2})
+    policies = [each["spec"] for (kind, _), each in objects.items() if kind == "NetworkPolicy"]
+    pods = {"trainer": {}} | {
+        f"{name}-{index}": each["metadata"]["labels"] | {"apps.kubernetes.io/pod-index": index}
+        for name, each in (templates(objects) | templates(render("other"))).items()
+        for index in "01"
+    }
+
+    def callers(target, port):
+        rules = [rule for each in policies if selects(each["podSelector"], pods[target]) for rule in each["ingress"]]
+        rules = [rule for rule in rules if "ports" not in rule or {"protocol": "TCP", "port": port} in rule["ports"]]
+        sources = [each["podSelector"] for rule in rules for each in rule.get("from", [{"podSelector": {}}])]
+        return {name for name, labels in pods.items() if any(selects(each, labels) for each in sources)}
+
+    assert callers("run-route-0", 8100) == {name for name in pods if "serve" not in name}
+    assert callers("run-serve-1", 29500) == {"run-serve-1", "run-serve-rank1-1"}
+    assert callers("run-serve-1", 9000) == {"run-serve-1", "run-serve-rank1-1", "run-route-0", "run-route-1"}
+    assert all(callers(name, DEFAULT_PORT) == pods.keys() for name in pods if name.startswith("run"))
+
+
+def test_a_second_cluster_gets_only_hosts_and_reaches_each_router():
+    first, second = render(**LAYOUTS["everything"]), render(**LAYOUTS["second-cluster"])
+    assert {each["metadata"]["labels"]["app.kubernetes.io/component"] for each in second.values()} == {"serve"}
+    assert options_of(second["StatefulSet", "run-serve"])["advertise"] == ("10.1.0.7:7340",)
+    assert "head.example:7340" in options_of(first["Deployment", "run-head"])["advertise"]
+    for index, (host, port) in enumerate([("a.example", 7340), ("b.example", 443)]):
+        service = first["Service", f"run-route-{index}-external"]["spec"]
+        assert options_of(first["StatefulSet", "run-route"], index)["advertise"][0] == f"{host}:{port}"
+        assert service["selector"]["statefulset.kubernetes.io/pod-name"] == f"run-route-{index}"
+        assert [(each["port"], each["targetPort"]) for each in service["ports"]] == [(port, DEFAULT_PORT)]
+
+
+def test_keda_owns_the_replicas():
+    assert "replicas" not in render(**LAYOUTS["everything"])["StatefulSet", "run-serve"]["spec"]
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+def test_all_pods_have_metrics_and_queries_see_only_their_release(tmp_path):
+    objects = render(**LAYOUTS["everything"])
+    assert all(pod["spec"]["initContainers"][0]["ports"][0]["name"] == "metrics" for pod in templates(objects).values())
+    (group,) = objects["PrometheusRule", "run-monitoring"]["spec"]["groups"]
+    (dashboard,) = map(json.loads, objects["ConfigMap", "run-monitoring"]["data"].values())
+    targets = [each for panel in dashboard["panels"] for each in panel["targets"]]
+    group["rules"] += [{"record": f"panel{index}", "expr": each["expr"]} for index, each in enumerate(targets)]
+    for rule in group["rules"]:
+        series = re.findall(r"\b(?:up|patchswarm_\w+)\b", rule["expr"])
+        assert rule["expr"].count('{namespace="rl",release="run"') == len(series) > 0
+    (tmp_path / "rules.json").write_text(json.dumps({"groups": [group]}))
+    subprocess.run(["promtool", "check", "rules", tmp_path / "rules.json"], check=True)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"stream": ""}, "set stream"),
+        ({"stream": "Qwen/Qwen3"}, "1 to 64 letters"),
+        ({"image": ""}, "set image"),
+        ({"modelSize": "8B"}, "not a size"),
+        ({"modelSize": 16}, "not a size"),
+        ({"modelSize": "0GB"}, "between 1 byte"),
+        ({"hosts": {"replica": 3}}, "replica.* not allowed"),
+        ({"hosts": {"resources": {"limits": {"nvidia.com/gpu": 8}}}}, "set engine.gpus"),
+        ({"engine": {"args": ["--nnodes=2"]}}, "cannot have --nnodes"),
+        ({"engine": {"args": ["--max-model-len 8192"]}}, "one argument in each item"),
+        ({"head": {"replaceable": True}}, "mirror.url"),
+        ({"join": {"secret": "copy"}}, "needs site"),
+        ({"expose": {"head": "a", "routers": ["b", "b:7340"]}}, "all different"),
+        ({"autoscaling": {"enabled": True}}, "needs monitoring.enabled"),
+    ],
+)
+def test_a_bad_value_is_refused_with_its_cause(values, message):
+    with pytest.raises(HelmError, match=message):
+        render(**values)
