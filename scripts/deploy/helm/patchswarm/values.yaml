@@ -81,6 +81,21 @@ routers:
   # Default requests: 1 CPU and 4Gi.
   resources: {}
 
+# A daemon on each node, for engines and gateways that you run yourself. It needs a privileged namespace.
+daemonSet:
+  enabled: false
+  image: ""
+  # Folders of its own on each node. Default: patchswarm-NAMESPACE.RELEASE in /var/lib and in /dev/shm.
+  homePath: ""
+  slotPath: ""
+  # On the node's own network, so releases that share nodes need different ones.
+  port: 7340
+  # Default: {nvidia.com/gpu.present: "true"}
+  nodeSelector: {}
+  tolerations: []
+  # Default requests: 1 CPU, and 2.1 x the model + 2Gi, because slots in RAM count as the pod's memory.
+  resources: {}
+
 mirror:
   # A bucket for an encrypted copy of the weights, such as s3://bucket/run. Each release needs its own path.
   url: ""
