@@ -14,7 +14,7 @@ import time
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from cryptography import x509
@@ -24,6 +24,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek
 from ...storage.catalog.database import Mark
 from ...storage.catalog.signed_log import FORGOTTEN, decode_log, encode_log
+from ...storage.slots.disk.root import HOME_KEY
 from ..config import schema
 from ..config.home import FORMAT, RESTORED, RESTORED_TEXT, TOKENS, Home, write_private
 from ..config.schema import Config
@@ -31,6 +32,7 @@ from ..config.sizing import is_on_volume
 from ..errors import BadInputError, HomeError, reason
 from ..mirror.state import roster
 from ..mirror.state.progress import Progress
+from ..pki import invites
 from ..pki.identity import Identity, load_for_start, write_token
 from ..pki.known_peers import store_peers
 from ..pki.stored import open_catalog, read_gossip, stored_gossip
@@ -46,15 +48,28 @@ _PEERS: Final = "peers.json"
 """The addresses of each other node, which the signed log does not hold."""
 _MAX_PEERS: Final = 256
 _SMALL_ROSTER: Final = 2000  # 78 kB; the mirror has all members
+_SMALL_USES: Final = 6000  # 220 kB
 _LOG: Final = "catalog.signed"
 _OF_VERSIONS: Final = (ObjectKind.HEADER, ObjectKind.OPENING, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
 _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
+
+
+class Archive(NamedTuple):
+    """The files of a backup, and the Unix time at which it was made."""
+
+    files: dict[str, bytes]
+    made_at: int
+
+    def is_of(self, own: Identity) -> bool:
+        """Return whether this is the backup of that node. Raises ValueError."""
+        return x509.load_pem_x509_certificate(self.files["keys/node.crt"]).public_key() == own.certificate.public_key()
 
 
 def create(home: Home, *, small: bool = False) -> bytes:
     """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged.
 
     Of the versions' records, a `small` one has only each stream's latest manifest, and of the members the latest.
+    If it is still large, it also names only the latest users of the tokens.
     """
     home.check()
     own = Identity.load(home)
@@ -66,6 +81,14 @@ def create(home: Home, *, small: bool = False) -> bytes:
         files[_LOG] = _without_history(files[_LOG])
     if small and roster.PATH in files:
         files[roster.PATH] = roster.encode(roster.decode(files[roster.PATH]), _SMALL_ROSTER)
+    data = _packed(files)
+    if small and len(data) > SECRET_BYTES * 3 // 4:
+        shorter = {f"invites/{name}": each for name, each in invites.abridged(home.invites, _SMALL_USES).items()}
+        return _packed({name: shorter.get(name, each) for name, each in files.items()})
+    return data
+
+
+def _packed(files: Mapping[str, bytes]) -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, data in files.items():
@@ -109,12 +132,12 @@ def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str,
     home.check()
     warning = ""
     try:
-        saved = x509.load_pem_x509_certificate(_read(source)[0]["keys/node.crt"])
+        is_own = read(source).is_of(Identity.load(home))
     except (BadInputError, ValueError) as error:
         if os.path.lexists(source):
             warning = f"warning: the backup would not restore this node: {error}"
     else:
-        if saved.public_key() != Identity.load(home).certificate.public_key():
+        if not is_own:
             raise HomeError(f"{home.root}: the home of another node than the one in {source}; choose another --home")
     if any(changes.values()):
         with home.lock():
@@ -123,25 +146,20 @@ def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str,
 
 
 def restore(
-    source: Path, home: Home, changes: Mapping[str, Mapping[str, object]], *, takes_over: bool = False
+    source: Path | Archive, home: Home, changes: Mapping[str, Mapping[str, object]], *, takes_over: bool = False
 ) -> Identity:
     """Create a home from a backup, with `changes` ({section: {key: value}}) applied to its configuration.
 
     A head that `takes_over` ends the earlier ones even without a fence. A restore that was killed can be repeated.
     Raises DaemonError if the archive is invalid or the directory is in use, and then leaves no files.
     """
-    files, made_at = _read(source)
-    if files.pop("format").strip() != f"patchswarm home {FORMAT}".encode():
-        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
-    peers = msgspec.json.decode(files.pop(_PEERS, b"[]"), type=list[list[str]])
+    archive = source if isinstance(source, Archive) else read(source)
     now = dt.datetime.now(dt.UTC)
     with home.making():
         # First, so that the next attempt may delete what this one leaves.
         write_private(home.root / RESTORED, RESTORED_TEXT)
         write_token(home.root / TOKENS[0])  # archives made by hand may have none
-        for name, data in files.items():
-            (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
-            write_private(home.root / name, data)
+        _write_files(home, archive.files)
         given = changes.get("node", {})
         moved = {} if "listen" in given else relocated(Config.load(home).node)
         schema.change(home, {**changes, "node": {**moved, **given}})
@@ -152,11 +170,33 @@ def restore(
             own.check_valid(now)
         if own.publisher_key is not None:
             begin_term(home.root, takes_over=takes_over)
-        _fill_catalog(home, own, peers, made_at)
+        _fill_catalog(home, own, archive)
     return load_for_start(home, now)
 
 
-def _fill_catalog(home: Home, own: Identity, peers: list[list[str]], made_at: int) -> None:
+def restore_over(archive: Archive, home: Home) -> None:
+    """Restore a head's backup into an older home of it, which keeps its weights and takes over. Raises DaemonError."""
+    files = dict(archive.files)
+    if _LOG in files:  # the slots still belong to this home
+        files[_LOG] = encode_log(each for each in decode_log(files[_LOG]) if each.name != HOME_KEY.encode())
+    with home.lock():
+        write_private(home.root / RESTORED, RESTORED_TEXT)
+        begin_term(home.root, takes_over=True)
+        known = invites.files(home.invites)
+        _write_files(home, files)
+        invites.merge(home.invites, known)  # a withdrawal on either side holds
+        _fill_catalog(home, Identity.load(home), archive)
+
+
+def _write_files(home: Home, files: Mapping[str, bytes]) -> None:
+    for name, data in files.items():
+        if name not in ("format", _PEERS):
+            (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
+            write_private(home.root / name, data)
+
+
+def _fill_catalog(home: Home, own: Identity, archive: Archive) -> None:
+    peers = msgspec.json.decode(archive.files.get(_PEERS, b"[]"), type=list[list[str]])
     with open_catalog(home) as catalog:  # opening fills it from the signed log
         store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])
         # Without these marks, the head would take its own versions for those of a stolen key.
@@ -167,15 +207,15 @@ def _fill_catalog(home: Home, own: Identity, peers: list[list[str]], made_at: in
             if record.publisher == publisher and (latest := gossip.head_header(stream)):
                 note_signed(catalog, stream, Mark(latest.epoch, latest.version, latest.digest))
                 known[stream] = latest.epoch, latest.version
-        Backup(made_at, known, len(peers)).store(catalog)
+        Backup(archive.made_at, known, len(peers)).store(catalog)
         Progress(Progress.of(catalog).stamp, frozenset(path.stem for path in home.invites.iterdir())).store(catalog)
 
 
-def _read(source: Path) -> tuple[dict[str, bytes], int]:
-    """Return the files of a backup, and the Unix time at which it was made."""
+def read(source: Path | str, content: bytes | None = None) -> Archive:
+    """Read a backup from a file, or from the `content` that `source` describes. Raises BadInputError."""
     files, made_at = {}, 0
     try:
-        with gzip.open(source) as compressed:
+        with gzip.open(source if content is None else io.BytesIO(content)) as compressed:
             data = compressed.read(MAX_BYTES + 1)  # reading to the end verifies the checksum
         if len(data) > MAX_BYTES:
             raise BadInputError(f"{source}: too large for a backup; give a file from 'patchswarm backup'")
@@ -193,4 +233,6 @@ def _read(source: Path) -> tuple[dict[str, bytes], int]:
         raise BadInputError(f"{source}: cannot read it: {reason(error)}") from None
     if missing := [name for name in _REQUIRED if name not in files]:
         raise BadInputError(f"{source}: the backup has no {missing[0]}; use another one")
-    return files, made_at
+    if files["format"].strip() != f"patchswarm home {FORMAT}".encode():
+        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
+    return Archive(files, made_at)

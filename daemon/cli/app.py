@@ -21,6 +21,7 @@ from ..runtime.signals import unwinding
 from . import sections
 from .cluster import backup, keys, setup, streams
 from .cluster.control import control
+from .cluster.head import head
 from .cluster.vouch import vouch
 from .compile import compile_kernels
 from .completion import completion
@@ -123,7 +124,7 @@ main.add_section(
 )
 main.add_section("Evaluate beside training", hold, release)
 main.add_section("Use the weights without 'serve'", setup.join, gateway, pull.pull, write_deltas)
-main.add_section("Maintain the cluster", streams.stream, setup.leave, backup.backup, backup.restore)
+main.add_section("Maintain the cluster", streams.stream, setup.leave, backup.backup, backup.restore, head)
 main.add_section("Manage keys and rights", keys.revoke, keys.issuer, keys.publisher, control, vouch)
 main.add_section("Complete the installation", compile_kernels, completion)
 name_environment_variables(main)

@@ -31,12 +31,19 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
     from pathlib import Path
 
+    from ..kubernetes.state import Settings
+
 SWITCH_S: Final = 0.0005
 """Longest that a thread keeps the interpreter while another wants it: at Python's own 5 ms, an engine that asks for a
 lease while a version is encoded waits for several such turns."""
 
 
-def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Path] | None = None) -> None:
+def run(
+    home: Home,
+    log_format: LogFormat | None = None,
+    bases: Mapping[str, Path] | None = None,
+    chart: Settings | None = None,
+) -> None:
     """Serve until SIGTERM or SIGINT; SIGHUP reads config.toml again. `log_format` goes before what that says.
 
     `bases` replace the file's `stream.NAME.base`. Raises DaemonError for what keeps it from starting, or from going on.
@@ -60,7 +67,7 @@ def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Pat
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.get_loop().set_default_executor(ThreadPoolExecutor(waiting_threads(), "asyncio"))
             try:
-                runner.run(_until_told(serve(home.root, config, identity, manager), manager))
+                runner.run(_until_told(serve(home.root, config, identity, manager, chart), manager))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise

@@ -48,6 +48,8 @@ from ..gateway.main import configured, keep_gateway
 from ..history.checkout import CheckoutBuilder
 from ..history.held_copies import HeldStore
 from ..history.service import History
+from ..kubernetes.keeper import Keeper
+from ..kubernetes.state import Settings
 from ..mirror.head_address import AddressReader
 from ..mirror.service import MirrorService
 from ..mirror.state.pins import PinMirror
@@ -100,7 +102,9 @@ from .systemd import ServiceManager, attend
 _log: Final = structlog.get_logger(__name__)
 
 
-async def serve(root: Path, config: Config, identity: Identity, manager: ServiceManager) -> None:
+async def serve(
+    root: Path, config: Config, identity: Identity, manager: ServiceManager, chart: Settings | None = None
+) -> None:
     """Run a daemon on the home at `root` until cancelled. Raises DaemonError when it cannot start."""
     home = Home.at(root)
     listening = bind(config.node.listen) if config.node.listen else None
@@ -134,7 +138,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
         _tell(slot_dir)
         free_orphans()
         await read_before_start(config.mirror.url, identity, catalog)
-        node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
+        node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks, chart)
         node.service.kernel_warnings = kernels.warnings
 
         async def once_ready() -> None:
@@ -168,6 +172,7 @@ class Node:
         catalog: Catalog,
         slot_dir: SlotDirectory,
         chunks: Path,
+        chart: Settings | None = None,
     ) -> None:
         self.config = config
         self._store = store
@@ -235,6 +240,10 @@ class Node:
         hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
         metrics.add(FleetCollector(hosts.owned))
         metrics.add(DurabilityCollector(self.driver.swarm, self.publisher.owns))
+        self.keeper: Keeper | None = None
+        if chart is not None:
+            self.keeper = Keeper(Home(chunks.parent), chart, config, self.driver, hosts, self.publisher.owns)
+            metrics.add(self.keeper.gauge)
         self._witness = TimelineRecorder(self.driver, lives)
         self.service = NodeService(
             self.driver,
@@ -351,6 +360,8 @@ class Node:
                 settings = configured(self.config.gateway, local.socket)
                 gateway = self._tasks.create_task(keep_gateway(settings, stop_gateway))
             _log.info("ready", node=short(self.driver.node), site=self.config.node.site, socket=str(local.socket))
+            if self.keeper is not None:
+                self._tasks.create_task(self.keeper.run())
             if attend is not None:
                 self._tasks.create_task(attend())
             try:
@@ -497,6 +508,7 @@ class Node:
             + self._mirroring.problems()
             + bases
             + self._gateway_problems()
+            + (self.keeper.problems() if self.keeper else [])
         )
 
     def _take(self, effect: LocalEffect) -> None:

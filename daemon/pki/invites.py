@@ -131,6 +131,19 @@ def files(folder: Path) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in paths}
 
 
+def abridged(folder: Path, most_nodes: int) -> dict[str, bytes]:
+    """Return replacements for some `files`, which name only the last nodes of the newest invites. Raises HomeError.
+
+    No use comes back. A node that is left out is counted again, and regains its rights, when gossip shows it.
+    """
+    found = {path.name: b"" for path in folder.glob("*.withdrawn")}
+    for each in sorted(_all(folder), key=lambda each: (publishes(folder, each.id), each.created_s), reverse=True):
+        kept = each.spent_by[max(0, len(each.spent_by) - most_nodes // 2) :]
+        most_nodes -= len(kept)
+        found[f"{each.id}.json"] = msgspec.json.encode(msgspec.structs.replace(each, spent_by=kept))
+    return found | {f"{Path(name).stem}.uses": b"" for name in found}
+
+
 def merge(folder: Path, others: Mapping[str, bytes]) -> None:
     """Add the invites, uses and withdrawals that another home of this node knew. Raises HomeError and OSError."""
     with _lock(folder):
@@ -174,10 +187,11 @@ def publishes(folder: Path, invite_id: str) -> bool:
 
 
 def for_publishing(folder: Path) -> list[tuple[str, Invite]]:
-    """Return the invites that carry the right to publish, each after its stream. Raises HomeError."""
+    """Return the invites that carry the right to publish, oldest first, each after its stream. Raises HomeError."""
     try:
         found = ((path, _read(path.with_suffix(".json"))) for path in folder.glob("*.publish"))
-        return [(path.read_text("ascii", "replace"), invite) for path, invite in found if invite]
+        rights = [(path.read_text("ascii", "replace"), invite) for path, invite in found if invite]
+        return sorted(rights, key=lambda each: each[1].created_s)
     except OSError as error:
         raise HomeError(f"{error.filename}: cannot read it: {reason(error)}") from None
 

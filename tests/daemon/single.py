@@ -28,7 +28,7 @@ from .nodes import UTC_NOW, Head, free_port, make_head, make_member
 class Single:
     """A node, running as long as its context lasts."""
 
-    def __init__(self, home: Home, config: Config) -> None:
+    def __init__(self, home: Home, config: Config, chart=None) -> None:
         self.home = home
         self.config = config
         self.identity = Identity.load(home)
@@ -36,7 +36,7 @@ class Single:
         self.store = ChunkStore(home.chunks)
         slot_dir = open_slot_dir(config.storage.slot_dir, self.catalog)
         issuer = Issuer.of(home, self.identity, config)
-        self.node = Node(config, self.identity, issuer, self.store, self.catalog, slot_dir, home.chunks)
+        self.node = Node(config, self.identity, issuer, self.store, self.catalog, slot_dir, home.chunks, chart)
         self.driver = self.node.driver
 
     async def publish(self, stream, directory, **options):

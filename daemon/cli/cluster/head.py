@@ -1,0 +1,56 @@
+"""The `head` command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ...config.home import Home
+from .. import options, sections
+
+
+@click.command(
+    cls=sections.Command,
+    example="patchswarm head --secrets run --pod UID --stream qwen --site a --advertise run-head:7340",
+    sections={
+        "Common options": "--secrets --pod --stream --trust-hosts",
+        "Storage": "--mirror --keep-copy",
+        "Network": "--site --listen --advertise",
+    },
+)
+@click.option("--secrets", "prefix", required=True, metavar="NAME", help="Fill NAME-head, NAME-join and NAME-publish.")
+@click.option("--pod", required=True, metavar="UID", help="This pod's UID. Only a new pod takes over from another.")
+@options.stream
+@click.option("--trust-hosts", is_flag=True, help="Do as 'vouch grant' for the join token.")
+@click.option("--mirror", default="", metavar="URL", help="Bucket or directory for a fenced mirror.")
+@click.option("--keep-copy", is_flag=True, help="Keep a copy of the stream, which outlasts the trainer and the hosts.")
+@click.option("--site", required=True, metavar="NAME", callback=options.site, help="This node's location.")
+@click.option("--listen", default="0.0.0.0:7340", type=options.LISTEN, help="Address for peer connections.")
+@click.option(
+    "--advertise",
+    required=True,
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address that peers dial; repeatable.",
+)
+@options.home
+def head(*, home: Home, prefix: str, **given: Any) -> None:
+    """Run the head in a pod of the Helm chart.
+
+    It creates or restores the home, applies these options to it, and runs the daemon. That keeps its backup, a join
+    token and a publish token in three Secrets, which must exist.
+    """
+    import asyncio
+
+    from ...kubernetes.api import Secrets
+    from ...kubernetes.bootstrap import prepare
+    from ...kubernetes.state import Settings
+    from ...node.main import run
+    from ...telemetry import logs
+
+    settings = Settings(secrets=Secrets.in_pod(prefix), **given)
+    logs.configure("info", "auto")
+    asyncio.run(prepare(home, settings))
+    run(home, chart=settings)

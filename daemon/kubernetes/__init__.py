@@ -1,0 +1,1 @@
+"""Run the head of the Helm chart, which keeps its backup and its tokens in Secrets."""

@@ -1,0 +1,243 @@
+"""Keep the head's backup and tokens in the Secrets while its daemon runs.
+
+A token goes into the home, then into the backup, and only then into its own Secret. Each write is conditional on the
+read that showed this home to be the latest. Without a fenced mirror, the backup's stamp also reserves version numbers
+in blocks, so that a restored head can go on above them when no peer can tell it the last one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from secrets import token_urlsafe
+from typing import Any, Final
+
+import msgspec
+import structlog
+from prometheus_client import Gauge
+
+from ...protocol.gossip.window import Order
+from ...protocol.wire.enrollment import decode_token
+from ...storage.errors import StorageError
+from ..admin import backup
+from ..admin.inventory import StateInventory
+from ..config.home import Home
+from ..config.schema import Config
+from ..errors import DaemonError, HomeError, UnreachableError
+from ..net.driver import SwarmDriver
+from ..net.node_record import GRANTS, VOUCHES
+from ..pki.issuers import invite_key_id
+from ..runtime.threads import finish, within
+from ..service.fleet_service import FleetService
+from . import tokens
+from .api import MissingSecretError, Secret
+from .state import BACKUP, STAMP, STATE, Settings, Stamp, State, require_own
+
+_log: Final = structlog.get_logger(__name__)
+
+POLL_S: Final = 2.0
+AUDIT_S: Final = 20.0
+"""How often the Secrets are read while nothing changes in the home."""
+RESERVED: Final = 200
+"""The numbers in a block. It is renewed when half are left, and the rest last through an outage of the API server."""
+_PUBLISH_S: Final = 10.0
+_REST: Final = 10  # while many hosts join, backups take at most a tenth of a core
+_NONE: Final = (0, -1)
+
+
+class _OutdatedError(HomeError):
+    remedy = "the next start restores that"
+
+
+class Keeper:
+    """Make it before the node can publish. `owns` selects the streams that this head signs. `run` is its task."""
+
+    def __init__(
+        self,
+        home: Home,
+        settings: Settings,
+        config: Config,
+        driver: SwarmDriver,
+        hosts: FleetService,
+        owns: Callable[[str], bool],
+    ) -> None:
+        self._home, self._secrets, self._settings, self._config = home, settings.secrets, settings, config
+        self._driver, self._gossip, self._hosts, self._owns = driver, driver.swarm.gossip, hosts, owns
+        self._state = State.load(home)
+        self._lock = asyncio.Lock()
+        self._saved: object = None
+        self._written: Secret | None = None
+        self._audit_s, self._backup_s = -math.inf, 0.0
+        self._is_deleted = False
+        self._problem = ""
+        driver.fence.reserve = self._reserve
+        self.gauge = Gauge("patchswarm_secrets_failing", "Whether the backup or tokens are unsaved", registry=None)
+        self.gauge.set_function(lambda: bool(self._problem))
+
+    def problems(self) -> list[str]:
+        """Say why the Secrets are out of date."""
+        return [self._problem] if self._problem else []
+
+    async def run(self) -> None:
+        """Save each change until cancelled, and then once more."""
+        try:
+            while True:
+                await self.sync()
+                rest_s, self._backup_s = _REST * self._backup_s, 0.0
+                await asyncio.sleep(max(POLL_S, rest_s))
+        except asyncio.CancelledError:
+            await within(POLL_S, self.sync())
+            raise
+
+    async def sync(self, *, audit: bool = False) -> None:
+        """Bring the Secrets up to date, or report why not. Raises HomeError if the daemon must start again."""
+        async with self._lock:
+            try:
+                if audit or self._problem or time.monotonic() >= self._audit_s or await self._summary() != self._saved:
+                    await self._sync()
+                    self._audit_s = time.monotonic() + AUDIT_S
+            except _OutdatedError:
+                raise
+            except (DaemonError, StorageError, OSError) as error:
+                before, self._problem = self._problem, f"the head's backup or tokens are not saved: {error}"
+                if before != self._problem:
+                    _log.error("the head's backup or tokens are not saved; will retry", reason=str(error))
+            else:
+                self._problem = ""
+
+    async def _sync(self) -> None:
+        found, missing, self._is_deleted = dict[str, Secret](), None, False
+        for suffix in ("head", "join", "publish"):
+            try:
+                found[suffix] = await self._secrets.read(suffix)
+            except MissingSecretError as error:
+                missing, self._is_deleted = error, suffix == "head"
+                if self._is_deleted:
+                    raise
+            else:
+                if found[suffix] != self._written:
+                    await asyncio.to_thread(require_own, found[suffix], self._driver.identity)
+        await self._require_latest(found["head"])
+        await self._renew_tokens(found["join"].data.get("group-token", b"") if "join" in found else b"")
+        await self._save(found.pop("head"))
+        values = {
+            "join": {"token": self._state.join_token.encode(), "group-token": self._state.group_token.encode()},
+            "publish": {"token": self._state.publish_token.encode()},
+        }
+        for suffix, secret in found.items():
+            await self._secrets.write(secret, values[suffix])
+        if missing:
+            raise missing
+        await self._vouch()
+
+    async def _require_latest(self, secret: Secret) -> None:
+        stamp, term = Stamp.of(secret), self._driver.term
+        term.see(stamp.term)
+        term.require()
+        if not stamp.serial:  # it may have been blanked under a successor, which the mirror would know
+            await self._driver.fence.glance()
+        if (stamp.term, stamp.serial) > (term.stored.term, self._state.serial):
+            raise _OutdatedError(f"{self._home.root} is older than the backup in the Secret {secret.metadata.name}")
+
+    async def _store(self, **changes: Any) -> None:
+        self._state = await finish(asyncio.to_thread(self._state.store, self._home, **changes))
+
+    async def _renew_tokens(self, group_token: bytes) -> None:
+        state, head = self._state, (self._home, self._driver.identity, self._config, self._gossip.members)
+        await self._store(
+            join_token=await asyncio.to_thread(tokens.renewed, state.join_token, *head),
+            publish_token=await asyncio.to_thread(tokens.renewed, state.publish_token, *head, self._settings.stream),
+            group_token=group_token.decode(errors="replace") or state.group_token or token_urlsafe(32),
+        )
+        if self._state != state:
+            self._driver.state_barrier.changed.set()
+
+    async def _vouch(self) -> None:
+        hosts, granted = self._hosts, self._state.witnesses
+        witness, present = invite_key_id(decode_token(self._state.join_token).invite).hex(), hosts.vouches().witnesses
+        if not self._settings.trust_hosts:
+            for each in set(granted).intersection(present):
+                await hosts.set_witness(each, granted=False)
+            await self._store(witnesses=())
+        elif witness not in present:
+            await self._store(witnesses=tuple(sorted({*granted, witness})))
+            await hosts.set_witness(witness, granted=True)
+
+    # -- the backup -----------------------------------------------------------------------------------------
+
+    async def _summary(self) -> object:
+        """Return a value that changes when a new backup is due. A step does not change it."""
+
+        def stored() -> object:
+            paths = StateInventory(self._home.root, None).saved()
+            stats = {path: path.stat() for path in paths if path.name not in (STATE, "catalog.signed")}
+            files = {path: (each.st_mtime_ns, each.st_size) for path, each in stats.items()}
+            return files, self._driver.catalog.get(GRANTS), self._driver.catalog.get(VOUCHES)
+
+        gossip, state = self._gossip, self._state
+        records = gossip.members.revoked, dict(gossip.streams), dict(gossip.deleted), len(gossip.nodes)
+        texts = state.join_token, state.publish_token, state.group_token
+        return records, texts, self._to_reserve(), self._driver.term.stored.term, await asyncio.to_thread(stored)
+
+    async def _save(self, secret: Secret) -> None:
+        stamp, is_unconfirmed = Stamp.of(secret), bool(self._driver.swarm.unconfirmed())
+        if is_unconfirmed:  # it can only pass on the promise of the earlier homes
+            await self._store(reserved=stamp.reserved)
+        reserved = self._to_reserve()
+        if (summary := await self._summary()) == self._saved and secret == self._written:
+            return
+        await self._store(serial=max(stamp.serial, self._state.serial) + 1, pod=self._settings.pod)
+        if self._state.reserved is None and reserved is not None:  # the write may succeed without an answer
+            await self._store(reserved={})
+        await self._driver.persist()
+        data = await asyncio.to_thread(self._backup)
+        stamp = Stamp(self._driver.term.stored.term, self._state.serial, secret.metadata.uid, reserved)
+        values = {BACKUP: data, STAMP: msgspec.json.encode(stamp)}
+        if sum(map(len, values.values())) > backup.SECRET_BYTES:
+            raise HomeError(f"the backup has {len(data)} bytes, and a Secret holds 1 MiB", remedy="withdraw old tokens")
+        self._written = await self._secrets.write(secret, values)
+        await self._store(reserved=reserved)
+        self._saved, self._driver.fence.reserved_before = summary, reserved if is_unconfirmed else None
+        _log.info("saved the head's backup", into=secret.metadata.name, size_bytes=len(data))
+
+    def _backup(self) -> bytes:
+        began_s = time.thread_time()
+        data = backup.create(self._home, small=True)
+        self._backup_s = time.thread_time() - began_s
+        return data
+
+    # -- version numbers ------------------------------------------------------------------------------------
+
+    def _to_reserve(self) -> dict[str, Order] | None:
+        fence, gossip = self._driver.fence, self._gossip
+        if self._driver.swarm.unconfirmed():
+            return self._state.reserved
+        if fence.is_on:
+            return None
+        reserved = dict(self._state.reserved or {})
+        for stream in filter(self._owns, gossip.streams):
+            known = (latest.epoch, latest.version) if (latest := gossip.head_header(stream)) else _NONE
+            epoch, version = max(known, fence.signed_before.get(stream, _NONE), fence.signed_here.get(stream, _NONE))
+            if version >= 0 and (epoch, version + RESERVED // 2) > reserved.get(stream, _NONE):
+                reserved[stream] = epoch, version + RESERVED
+        return {stream: order for stream, order in reserved.items() if order[0] > gossip.deleted.get(stream, -1)}
+
+    async def _reserve(self, stream: str, order: Order) -> None:
+        """Return once no stamp promises that this number is unused. Raises UnreachableError."""
+
+        def is_free() -> bool:
+            if (reserved := self._state.reserved) is None:
+                return self._driver.fence.is_on  # otherwise, the first promise may be on its way
+            return order <= reserved.get(stream, _NONE)
+
+        if is_free():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_PUBLISH_S):
+                await self.sync(audit=True)
+        if not (is_free() or self._is_deleted):
+            cause = self._problem or "the API server is slow"
+            raise UnreachableError(f"cannot reserve version {order[1]} of {stream}, because {cause}", remedy="")

@@ -1,0 +1,100 @@
+{{- if not .Values.join.secret }}
+{{- $name := include "patchswarm.name" . }}
+{{- $head := .Values.head }}
+{{- $keepsCopy := kindIs "bool" $head.keepCopy | ternary $head.keepCopy (not .Values.mirror.url) }}
+{{- $storage := $head.storage | default (include "patchswarm.sized" (list $ 2.5 2)) }}
+{{- $requests := dict "cpu" "2" "memory" "4Gi" }}
+{{- $tolerations := list }}
+{{- if $head.replaceable }}
+{{- if not .Values.mirror.url }}{{ fail "head.replaceable needs mirror.url, because such a head has no claim" }}{{ end }}
+{{- $room := or $head.storage $keepsCopy | empty | ternary (include "patchswarm.sized" (list $ 0.1 2)) $storage }}
+{{- $_ := set $requests "ephemeral-storage" (include "patchswarm.bytes" (list "head.storage" $room)) }}
+{{- range list "unreachable" "not-ready" }}
+{{- $tolerations = append $tolerations (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 10) }}
+{{- end }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata: {{- include "patchswarm.metadata" (list $ "head" "head") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "patchswarm.selector" (list $ "head") | nindent 4 }}
+  ports:
+    - {name: fleet, port: 7340, targetPort: fleet}
+---
+apiVersion: apps/v1
+{{- /* Unlike a StatefulSet, a Deployment replaces the pod of a node that no longer answers. */}}
+kind: {{ $head.replaceable | ternary "Deployment" "StatefulSet" }}
+metadata: {{- include "patchswarm.metadata" (list $ "head" "head") | nindent 2 }}
+spec:
+  replicas: 1 # a second pod would replace the first
+  {{- if $head.replaceable }}
+  strategy: {type: Recreate}
+  {{- else }}
+  serviceName: {{ $name }}-head
+  podManagementPolicy: Parallel # so that an upgrade also replaces a pod that cannot start
+  volumeClaimTemplates: {{- include "patchswarm.claim" (list $ "head" "home" $storage) | nindent 4 }}
+  {{- end }}
+  selector:
+    matchLabels: {{- include "patchswarm.selector" (list $ "head") | nindent 6 }}
+  template:
+    metadata: {{- include "patchswarm.podMetadata" (list $ "head" $head) | nindent 6 }}
+    spec:
+      serviceAccountName: {{ $name }}-head
+      automountServiceAccountToken: true
+      {{- include "patchswarm.pod" (list $ "head" $head $tolerations) | nindent 6 }}
+      {{- include "patchswarm.podSecurity" (not $head.replaceable) | nindent 6 }}
+      containers:
+        - name: head
+          {{- include "patchswarm.container" (list $ $head) | nindent 10 }}
+          command: [patchswarm, head]
+          args:
+            - --secrets={{ $name }}
+            - --pod=$(POD_UID)
+            - {{ include "patchswarm.literal" (print "--stream=" (include "patchswarm.stream" .)) }}
+            - {{ include "patchswarm.literal" (print "--site=" (include "patchswarm.site" .)) }}
+            - --advertise={{ $name }}-head.{{ include "patchswarm.domain" . }}:7340
+            {{- with .Values.expose.head }}
+            - {{ print "--advertise=" (include "patchswarm.address" .) | quote }}
+            {{- end }}
+            {{- with .Values.mirror.url }}
+            - {{ include "patchswarm.literal" (print "--mirror=" .) }}
+            {{- end }}
+            {{- if $keepsCopy }}
+            - --keep-copy
+            {{- end }}
+            {{- if $head.trustHosts }}
+            - --trust-hosts
+            {{- end }}
+          env:
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+            {{- include "patchswarm.env" $head | nindent 12 }}
+          {{- include "patchswarm.mirrorCredentials" . | nindent 10 }}
+          ports:
+            - {name: fleet, containerPort: 7340}
+          {{- include "patchswarm.resources" (list $head $requests) | nindent 10 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: home, mountPath: /var/lib/patchswarm}
+            - {name: cache, mountPath: /var/cache/patchswarm}
+            - {name: scratch, mountPath: /tmp}
+            {{- with $head.volumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+          startupProbe: # no readiness probe, because nodes must reach a head that is still catching up
+            exec: {command: [python3, -m, patchswarm.daemon.client.probe, healthz]}
+            periodSeconds: 3
+            timeoutSeconds: 10
+            failureThreshold: 600
+          livenessProbe:
+            exec: {command: [python3, -m, patchswarm.daemon.client.probe, healthz]}
+            periodSeconds: 20
+            timeoutSeconds: 10
+      {{- include "patchswarm.metrics" (list $ $head) | nindent 6 }}
+      volumes:
+        {{- if $head.replaceable }}
+        - {name: home, emptyDir: {}}
+        {{- end }}
+        - {name: cache, emptyDir: {}}
+        - {name: scratch, emptyDir: {}}
+        {{- with $head.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
+{{- end }}
