@@ -125,6 +125,12 @@ def test_commands_parse_and_have_the_time_to_start_and_to_stop(values):
             assert "/health" not in str([startup, liveness])
 
 
+def test_both_images_have_the_same_source_and_can_run_a_router():
+    small, engine = (set(re.findall(r"^COPY (?!--from|scripts/).+$", text, re.MULTILINE)) for text in IMAGES)
+    assert small == engine
+    assert all(re.search(r"apt-get install .* haproxy", text.rpartition("\nFROM ")[2]) for text in IMAGES)
+
+
 def test_the_systemd_unit_has_the_time_to_stop_too():
     unit = (DEPLOY / "systemd/patchswarm-serve.service").read_text()
     needed_s = Gateway().grace_s + 5 + ENGINE_STOP_S + DAEMON_STOP_S
@@ -282,6 +288,7 @@ def test_all_pods_have_metrics_and_queries_see_only_their_release(tmp_path):
         ({"modelSize": "0GB"}, "between 1 byte"),
         ({"hosts": {"replica": 3}}, "replica.* not allowed"),
         ({"hosts": {"resources": {"limits": {"nvidia.com/gpu": 8}}}}, "set engine.gpus"),
+        ({"hosts": {"env": {"PATCHSWARM_HOME": "/x"}}}, "cannot have PATCHSWARM_HOME"),
         ({"engine": {"args": ["--nnodes=2"]}}, "cannot have --nnodes"),
         ({"engine": {"args": ["--max-model-len 8192"]}}, "one argument in each item"),
         ({"head": {"replaceable": True}}, "mirror.url"),

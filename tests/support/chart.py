@@ -50,7 +50,7 @@ def process_of(workload, index=0):
         "metadata.namespace": workload["metadata"]["namespace"],
         "metadata.labels['apps.kubernetes.io/pod-index']": str(index),
         "status.podIP": "10.1.0.7",
-        "status.hostIP": "10.0.0.7",
+        "metadata.uid": "1f0c7a52",
     }
     environment = {}
 

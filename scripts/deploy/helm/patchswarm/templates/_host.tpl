@@ -10,7 +10,6 @@
 {{- $gpus := int $values.engine.gpus }}
 {{- $workers := max $gpus 1 }}
 {{- $first := printf "%s-serve-$(POD_INDEX).%s-serve.%s" $name $name (include "patchswarm.domain" $root) }}
-{{- $health := "/health?unpublished=ok" }}
 {{- $tolerations := list }}
 {{- if $gpus }}
 {{- $tolerations = list (dict "key" $values.engine.gpuResource "operator" "Exists" "effect" "NoSchedule") }}
@@ -92,22 +91,7 @@ spec:
         timeoutSeconds: 10
         failureThreshold: 15 # five minutes, because a restart costs a whole load
       readinessProbe:
-        {{- if $rank }}
-        exec: # the first pod has admitted this one, and is ready itself
-          command:
-            - python3
-            - -ISc
-            - |
-              import os, socket
-              for host in "127.0.0.1", "{{ replace "$(POD_INDEX)" "%s" $first }}" % os.environ["POD_INDEX"]:
-                  with socket.create_connection((host, 9000), 5) as gateway:
-                      gateway.sendall(b"GET {{ $health }} HTTP/1.0\r\n\r\n")
-                      answer = gateway.makefile().read()
-                  if answer[9:12] != "200":
-                      raise SystemExit(host + ": " + answer.partition("\n\n")[2])
-        {{- else }}
-        httpGet: {path: {{ quote $health }}, port: gateway}
-        {{- end }}
+        httpGet: {path: "/health?unpublished=ok", port: gateway}
         periodSeconds: 5
         timeoutSeconds: 5
         failureThreshold: 4

@@ -6,8 +6,7 @@ is, so all StatefulSets roll in step, one engine at a time. A StatefulSet for ea
 {{- $hosts := .Values.hosts }}
 {{- $pods := int .Values.engine.pods }}
 {{- $engines := include "patchswarm.engines" . }}
-{{- $revision := include "patchswarm.host" (list . 0 "") | fromYaml | toJson }}
-{{- $revision = include "patchswarm.host" (list . 1 "") | fromYaml | toJson | print $revision | sha256sum | trunc 12 }}
+{{- $revision := include "patchswarm.host" (list . 0 "") | fromYaml | toJson | sha256sum | trunc 12 }}
 {{- $downloads := regexMatch "^[^/]" $hosts.base }}
 apiVersion: v1
 kind: ServiceAccount

@@ -7,17 +7,24 @@
   {{- fail (printf "stream is %q; use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit" $stream) }}
 {{- end }}
 
-{{- $shared := "stream|site|join|home|socket|grace|tls-cert" }}
+{{- $shared := "stream|site|join|home|socket|listen|grace|tls-cert" }}
 {{- range $section, $owned := dict
   "engine" "nnodes|node[-_]rank|master[-_]addr|dist-init-addr|model|model-path|host|port"
   "hosts" (print $shared "|engine|model-size|base|gateway-listen|")
-  "routers" (print $shared "|listen|peer-listen")
+  "routers" (print $shared "|peer-listen")
 }}
   {{- range toStrings (get $values $section).args }}
     {{- if regexMatch (printf "^--(%s)(=|$)" $owned) . }}
       {{- fail (printf "%s.args cannot have %s, because the chart decides that; see values.yaml" $section (splitList "=" . | first)) }}
     {{- else if regexMatch "^--?[\\w.-]+\\s" . }}
       {{- fail (printf "%s.args has a space after %s; write --NAME=VALUE, with one argument in each item" $section (regexFind "^\\S+" .)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $section := list "head" "routers" "hosts" }}
+  {{- range $name, $_ := (get $values $section).env }}
+    {{- if regexMatch "^(POD_(NAME|UID|IP|INDEX)|PATCHSWARM_(HOME|SOCKET|GROUP_TOKEN))$" $name }}
+      {{- fail (printf "%s.env cannot have %s, because the chart decides that" $section $name) }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -1,0 +1,119 @@
+"""Engines on several pods, hosts in a second cluster, metrics, and upgrades that depend on the cluster's state."""
+
+import json
+import urllib.error
+import urllib.request
+
+import pytest
+import yaml
+from kubelab.tools import NODE_IP
+from kubernetes.harness import CHART, SMALL_REQUESTS, STAND_IN_IMAGE, STREAM, Release, merged, until
+
+CHECKPOINT = """
+import json, os, pathlib
+header = json.dumps({"w": {"dtype": "BF16", "shape": [64, 64], "data_offsets": [0, 8192]}}).encode().ljust(128)
+(folder := pathlib.Path("/tmp/step")).mkdir(exist_ok=True)
+weights = bytes(byte % 64 for byte in os.urandom(8192))
+(folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + weights)
+(folder / "config.json").write_text("{}")
+"""
+
+
+def publish(release):
+    release.namespace.exec(release.pods("head")[0], "python3", "-c", CHECKPOINT)
+    release.patchswarm("publish", "/tmp/step", "--stream", STREAM)
+
+
+def test_engines_on_two_pods_are_upgraded_one_at_a_time_and_never_mixed(namespace):
+    run = namespace.install("run", {"engine": {"pods": 2}, "hosts": {"replicas": 2}})
+    publish(run)
+    run.patchswarm("wait", "--stream", STREAM, "--version", 1, "--hosts", 2, "--timeout", "10m")
+    run.ask()
+    traffic = run.traffic()
+
+    run.upgrade({"engine": {"args": ["--seed=2"]}})
+    pods = namespace.items("pods", "app.kubernetes.io/component=serve")
+    assert [pod["spec"]["containers"][0]["args"][-1] for pod in pods] == ["--seed=2"] * 4
+    for pod in pods:  # an old pod that had met a new one would have started a second time
+        assert namespace.logs(pod["metadata"]["name"]).count('"starting vllm on version 1"') == 2
+
+    run.upgrade({"hosts": {"nodeSelector": {"no-such": "node"}}}, wait=False)
+    until(lambda: namespace.kubectl("get", "pods").count("Pending") == 2, "one engine to be stuck")
+    namespace.helm("rollback", "run", "--wait", "--timeout=10m")
+    assert namespace.get("pod", "run-serve-0")["metadata"]["uid"] == pods[0]["metadata"]["uid"]
+    with pytest.raises(AssertionError, match="stops all engines at once"):
+        run.upgrade({"engine": {"pods": 1}})
+    publish(run)
+    run.ask(2)
+    assert traffic.lost() == []
+
+
+def test_hosts_of_a_second_cluster_serve_through_the_exposed_addresses(new_namespace):
+    """A namespace without DNS stands in for that cluster. Both releases have one name."""
+    first, second = new_namespace("first"), new_namespace("second")
+    run = first.install("run", {"hosts": {"replicas": 0}, "routers": {"replicas": 2}, "expose": {"type": "NodePort"}})
+    services = [first.get("service", f"run-{name}-external") for name in ("head", "route-0", "route-1")]
+    ports = [each["spec"]["ports"][0]["nodePort"] for each in services]
+    head, *routers = (f"{NODE_IP}:{port}" for port in ports)
+    run.upgrade({"expose": {"head": head, "routers": routers}})
+    publish(run)
+
+    second.apply(first.get("secret", "run-join") | {"metadata": {"name": "copy"}})
+    second.kubectl("create", "configmap", "dns", "--from-literal=none=nameserver 127.0.0.1")
+    hosts = {
+        "args": ["--gateway-advertise=127.0.0.1"],
+        "volumes": [{"name": "dns", "configMap": {"name": "dns"}}],
+        "volumeMounts": [{"name": "dns", "mountPath": "/etc/resolv.conf", "subPath": "none"}],
+    }
+    second.install("run", {"join": {"secret": "copy"}, "site": "second", "hosts": hosts})
+    publish(run)
+    for url in first.get("configmap", "run-trainer")["data"]["PATCHSWARM_ROUTERS"].split(","):
+        run.address = url.removeprefix("http://")
+        assert run.ask(2).version == 2
+    sockets = [line.split() for line in second.exec("run-serve-0", "cat", "/proc/net/tcp").splitlines()]
+    assert set(ports[1:]) <= {int(each[2].split(":")[1], 16) for each in sockets if each[3] == "01"}
+
+
+def test_rendered_objects_run_without_helm_and_the_sidecars_serve_only_metrics(namespace):
+    values = {"stream": STREAM, "image": STAND_IN_IMAGE, "modelSize": "10MB", "monitoring": {"enabled": True}}
+    values |= merged(SMALL_REQUESTS, {"hosts": {"replicas": 1}, "routers": {"replicas": 1}})
+    objects = yaml.safe_load_all(namespace.helm("template", "run", CHART, "-f", "-", input=json.dumps(values)))
+    namespace.apply([each for each in objects if each and "coreos" not in each["apiVersion"]])
+    run = Release(namespace, "run")
+    run.wait()
+    publish(run)
+    run.ask()
+
+    def get(pod, path):
+        address = namespace.get("pod", f"run-{pod}-0")["status"]["podIP"]
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}:7343{path}") as page:
+            return page.read().decode()
+
+    assert "patchswarm_durable_version{" in get("head", "/metrics")
+    assert "patchswarm_lag_seconds{" in get("serve", "/metrics")
+    assert "patchswarm_peers{" in get("route", "/metrics")
+    assert "patchswarm_gateway_" in get("serve", "/patchswarm/metrics")
+    assert "patchswarm_route_queued_requests{" in get("route", "/patchswarm/router/metrics")
+    with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
+        get("head", "/v1/streams")
+    refusal.value.close()
+    namespace.kubectl("delete", "pods", "--all", "--timeout=2m")  # no sidecar sits out the grace period
+
+
+def test_an_upgrade_respects_kubectl_scale_and_the_claims(namespace):
+    values = {"join": {"secret": "none"}, "site": "b", "modelSize": "16GB", "hosts": {"nodeSelector": {"no": "node"}}}
+    run = namespace.install("run", values, wait=False)
+
+    def after(values):
+        run.upgrade(values, wait=False)
+        spec = namespace.get("statefulset", "run-serve")["spec"]
+        return spec["replicas"], spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"]
+
+    assert after({"hosts": {"replicas": 2}}) == (2, "40Gi")
+    namespace.kubectl("scale", "statefulset", "run-serve", "--replicas=0")
+    assert after({"modelSize": "8GB"}) == (0, "40Gi")
+    namespace.helm("upgrade", "run", CHART, "--reuse-values", "--set=hosts.replicas=1", "--force-conflicts")
+    with pytest.raises(AssertionError, match="is 40Gi, and these values need 77Gi") as refusal:
+        after({"modelSize": "32GB"})
+    namespace.shell(str(refusal.value).split("`")[1])
+    assert after({"modelSize": "32GB"}) == (1, "77Gi")
