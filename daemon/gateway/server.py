@@ -55,7 +55,7 @@ from .proxy.trainer_numbers import TrainerNumbers
 from .proxy.update_calls import UpdateCalls
 from .registration import keep_registered
 from .response_stamp import assemble, encode, members
-from .status import Status
+from .status import Status, is_unpublished
 from .update.follower import Follower, Target
 from .update.group_lease import (
     KEEP_PATH,
@@ -356,7 +356,7 @@ async def _leader(
         await gate.until_empty(updates=True)
 
     app = _app(config, right)
-    _add_status(app, status, proxy)
+    _add_status(app, status, proxy, client)
     health_headers = app[HEALTH_HEADERS]
     tasks.create_task(report_load(engine, gate, health_headers))
     app.on_response_prepare.append(delay_failure)
@@ -497,13 +497,17 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return web.Response(status=413, body=msgspec.json.encode(problem.body), content_type="application/json")
 
 
-def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None) -> None:
+def _add_status(
+    app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None, client: AsyncClient | None = None
+) -> None:
     headers: dict[str, str] = {}
     app[HEALTH_HEADERS] = headers
 
     async def health(request: web.Request) -> web.StreamResponse:
         now, routed = status(), request.headers.get(STREAM_HEADER, "")
         reasons = now.health(request.query, routed)
+        if client and now.restarting and request.query.get("unpublished") == "ok":
+            reasons = [] if await is_unpublished(client, now.streams[0].stream) else reasons
         body: dict[str, object] = {"ready": not reasons, "reasons": reasons}
         if routed and len(now.streams) > 1:
             # A router keeps a gateway that names its stream here. The model's declaration does not bind the adapters.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Mapping
 from typing import Any, Final, Self
@@ -10,6 +11,8 @@ import msgspec
 
 from ...protocol.wire.manifest import CheckResult, Reload
 from ...protocol.wire.reports import SettingsReport
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
 from ..client.fleet import Turn
 from ..engines.plugin_protocol import LayoutInfo
 from .admission import AdmissionGate, Drain
@@ -170,6 +173,15 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     def member(cls, holds: int, *, stopping: bool = False) -> Self:
         """The status of a host without an engine."""
         return cls(ready=not stopping, reasons=[_STOPPING] if stopping else [], engine="none", holds=holds)
+
+
+async def is_unpublished(client: AsyncClient, stream: str) -> bool:
+    """Return whether the daemon has a peer, and yet knows no version of a stream."""
+    with contextlib.suppress(LocalError):
+        if any(each.connected for each in await client.peers()):
+            known = (await client.cluster_streams()).streams
+            return all(each.version is None or each.deleted for each in known if each.stream == stream)
+    return False
 
 
 def _distinct(*reasons: str) -> list[str]:

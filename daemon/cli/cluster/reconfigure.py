@@ -53,6 +53,8 @@ def changes_for(
         if node.get("listen") == "" and not options["advertise"]:
             node["advertise"] = ()
         _check_addresses(config.node, node)
+    if differing.get("rebuild") == "on_demand":
+        changes["storage"]["slots"] = 1
     if "slot_dir" in differing and any(config.storage.slot_dir.glob(f"*/*/{STATE_NAME}")):
         raise BadInputError(
             f"--slot-dir: this node's weights are in {config.storage.slot_dir}, and --reconfigure does not move them",

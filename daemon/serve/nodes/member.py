@@ -25,6 +25,7 @@ from ...config.units import format_address
 from ...errors import BadInputError, DaemonError, reason
 from ...gateway.access import Access
 from ...gateway.server import GatewayConfig, listening
+from ...gateway.status import is_unpublished
 from ...gateway.update.links import Links
 from ...runtime.threads import finish, within
 from ...telemetry.phases import PhaseLog
@@ -115,8 +116,10 @@ class MemberNode:
         """Answer GET /health at the gateway's address, so that all nodes can have the same probes."""
 
         async def health(request: web.Request) -> web.Response:
-            # A rolling update replaces node 0 last, and only once the others are ready.
-            problem = "" if request.query.get("waiting") == "ok" else self._problem
+            problem = self._problem
+            # A rolling update must not go on to the next engine while this one loads.
+            if request.query.get("unpublished") == "ok" and not (problem or self._order.served):
+                problem = "" if await is_unpublished(self._client, given.stream) else "the engine does not serve yet"
             reasons = ["this node is stopping"] if self._state.leaving else [problem] if problem else []
             return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
 

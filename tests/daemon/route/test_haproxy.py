@@ -34,7 +34,7 @@ from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import BadInputError, ConfigError
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
 from patchswarm.daemon.route import haproxy_log
-from patchswarm.daemon.route.config import RELAY
+from patchswarm.daemon.route.config import READY_PATH, RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.main import _drain
 from patchswarm.daemon.route.workers import Worker
@@ -464,6 +464,33 @@ async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_
     await _drain(haproxy, syncer, asyncio.Future(), RouterConfig(listen=("127.0.0.1", free_port()), grace_s=0))
     answer = await request
     assert (answer.status, answer.json()["error"]["type"]) == (503, "RouterStopping")
+
+
+async def test_a_router_with_a_shutdown_delay_answers_each_open_connection_once_more(stub, monkeypatch):
+    async def ask(connection, path="/echo"):
+        connection[1].write(f"HEAD {path} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+        answer = await connection[0].readuntil(b"\r\n\r\n")
+        return int(answer.split()[1]), b"connection: close" in answer.lower()
+
+    async def release_port(release=stub.haproxy.release_port):
+        assert await ask(early) == (200, True)
+        assert await ask(probe, READY_PATH) == (503, True)
+        assert await stub.post("/echo", 1) == 200, "a new connection"
+        await release()
+        assert await ask(late) == (200, True)
+        stub.release.set()
+
+    monkeypatch.setattr(stub.haproxy, "release_port", release_port)
+    monkeypatch.setattr("patchswarm.daemon.route.main._REUSE_S", 0)
+    address = "127.0.0.1", int(stub.url.rpartition(":")[2])
+    early, late, probe, running = connections = [await asyncio.open_connection(*address) for _ in range(4)]
+    assert [await ask(each) for each in connections] == [(200, False)] * 4
+    held = asyncio.create_task(ask(running, "/hold"))
+    await until(lambda: len(stub.seen) == 5)
+    await _drain(stub.haproxy, None, asyncio.Future(), RouterConfig(listen=address, shutdown_delay_s=0.001))
+    assert await held == (200, True)
+    for _, writer in connections:
+        writer.close()
 
 
 async def test_a_port_in_use_is_an_error():

@@ -24,6 +24,7 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.access import Access
+from patchswarm.daemon.route.config import READY_PATH
 
 
 class Router:
@@ -149,6 +150,36 @@ async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
         routers = [each for each in gossip.nodes.values() if each.is_router]
         assert [(each.all_heads, each.seeding) for each in routers] == [((), ())] * 2
         assert not [*root.glob(f"[ab]/slots/{STREAM}"), *cluster.homes["head"].invites.glob("*.jobs")]
+
+
+@pytest.mark.extended
+async def test_a_router_that_moves_while_the_head_is_down_is_ready_only_once_it_routes(root):
+    async def first_answer(router):
+        async with asyncio.timeout(120):
+            while True:
+                with contextlib.suppress(aiohttp.ClientConnectorError):
+                    if (await router.client.ask(READY_PATH)).status == 200:
+                        return await router.version()
+                await asyncio.sleep(0.02)
+
+    async with cluster_behind_nat(root) as cluster:
+        token = (await cluster.command("head", "invite", "--publish", STREAM)).stdout.strip()
+        line = "--join", token, "--reconfigure", "--shutdown-delay=0.1s", "--peer-listen"
+        a, b = (Router(cluster, name, *line, f"127.0.0.1:{free_port()}") for name in "ab")
+        assert await asyncio.gather(first_answer(a), first_answer(b)) == [1, 1]
+        gossip, head = cluster.host.driver.swarm.gossip, cluster.head.driver.node
+        await cluster.until(lambda: len(gossip.nodes[head].trainers) == 2)
+        await cluster.stop("head")
+        async with streaming(cluster, a):
+            a.process.terminate()
+            await cluster.until(lambda: "router stopping" in a.log.read_text())
+        assert await asyncio.to_thread(a.process.wait) == 0
+        a.line[-1] = f"127.0.0.1:{free_port()}"
+        a.start()
+        assert await first_answer(a) == 1
+        await a.call("/pause")
+        await b.call("/resume")
+        assert await a.version() == 1
 
 
 async def test_haproxys_sockets_survive_a_cleaner_and_come_back_after_a_deletion(root):

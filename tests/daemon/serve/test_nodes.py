@@ -290,6 +290,38 @@ async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, roo
 
 
 @pytest.mark.extended
+async def test_nodes_that_are_replaced_one_at_a_time_form_no_mixed_engine_and_use_up_no_start(head, root, node):
+    async def until_probe(status, *nodes):
+        async with asyncio.timeout(60):
+            for each in nodes:
+                while (await each.ask("/health?unpublished=ok"))[0] != status:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+
+    hold, revised = root / "hold", f"{SECRET}-2"
+    async with node(0, "--max-starts", "1") as first:
+        async with node(1) as second:
+            await second.until(lambda: "to start the engine" in second.log)
+            await until_probe(200, first, second)
+            assert (await first.ask("/health"))[0] == 503
+            await publish(head, root, 1)
+            await first.serving(1)
+            second.process.terminate()
+            assert await second.ended() == 0
+        async with node(1, secret=revised) as second:
+            await second.until(lambda: "does not have its group token" in second.log)
+            await until_probe(503, first, second)
+            first.process.terminate()
+            assert (await first.ended(), len(events(first, "started")), weights(second)) == (0, 1, [])
+            hold.touch()
+            async with node(0, "--max-starts", "1", secret=revised, engine=("--hold", hold)) as successor:
+                await second.until(lambda: weights(second) == [1])
+                await until_probe(503, successor, second)
+                hold.unlink()
+                await until_probe(200, successor, second)
+                assert await generated(successor) == (1, 1)
+
+
+@pytest.mark.extended
 async def test_without_a_group_token_a_node_that_joined_earlier_gets_a_rank_and_node_0_warns(head, root, node):
     await publish(head, root, 1)
     async with node(1, secret=None, token=invite(head)) as second:
