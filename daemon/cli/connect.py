@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from ..client.daemon_address import find_daemon
+from ..client.daemon_address import find_daemon, find_home
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError
 from ..runtime import home_holder
@@ -31,9 +31,15 @@ def config_of(home: Home) -> Config:
     return Config.load(home)
 
 
+def home_of(home: Home, socket: Path | None) -> Home:
+    """Return the home whose daemon a command talks to, which may be that of `train`. Raises BadInputError."""
+    return home if socket else Home(find_home(home.root))
+
+
 def socket_of(home: Home, socket: Path | None) -> Path:
     """Return `socket`, or the home's socket if it is None. Raises HomeError."""
     if socket is None:
+        home = home_of(home, socket)
         config_of(home)  # a command says what is wrong with its home, instead of trying the default socket
         if ctx := click.get_current_context(silent=True):
             ctx.meta[_ASKED_HOME] = home.root
@@ -55,11 +61,11 @@ def cause_of(error: DaemonError, ctx: click.Context) -> DaemonError:
 
 def require_here(home: Home, socket: Path | None) -> None:
     """Raise ElsewhereError if a command would wait for a daemon that runs on another machine."""
-    path = Path(find_daemon(socket, home=home.root))
-    root = path.parent if socket else home.root
+    root = Path(find_daemon(socket)).parent if socket else home.root
     if home_holder.other_machine(root):
         from ..client.probe import ask
 
+        path = Path(find_daemon(socket, home=home.root))
         if ask(path, "healthz"):  # a sandbox may have a kernel of its own, and still reach the socket
             home_holder.refuse_if_elsewhere(root)
 

@@ -68,7 +68,8 @@ class Client:
 
     Args:
         socket: The path of the daemon's Unix socket, or "http://HOST:PORT". Defaults to $PATCHSWARM_SOCKET, then
-            the socket that is configured in the home, which is $PATCHSWARM_HOME or ~/.patchswarm.
+            the socket that is configured in the home, which is $PATCHSWARM_HOME or ~/.patchswarm. Without
+            such a home, it is the daemon of this user's `patchswarm train`.
         token: The bearer token, for TCP.
         timeout_s: How long the daemon may stay silent during an ordinary call.
     """
@@ -78,6 +79,12 @@ class Client:
         self.socket = self._address.path
         """The daemon's unix socket, or None if it is reached over TCP."""
         self._timeout_s = timeout_s
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        # Ray sends a driver's objects to other nodes, whose daemons have other paths.
+        vars(self).update(state)
+        self._address = self._address.here()
+        self.socket = self._address.path
 
     def streams(self) -> list[StreamStatus]:
         """Return the status of every stream that the node follows."""

@@ -63,6 +63,7 @@ class DaemonAddress:
     """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token. None finds it."""
 
     def __init__(self, address: Path | str | None, token: str) -> None:
+        self._is_found, self._token = not address, token
         address, token = daemon_address.find_daemon(address), token.strip()  # a token file ends with a newline
         if not (token.isascii() and token.isprintable()):
             raise BadInputError("the token is not one line of ASCII text; pass the contents of the home's file 'token'")
@@ -80,6 +81,15 @@ class DaemonAddress:
             if url is None or url.scheme != "http" or not self._host or not self._port:
                 raise BadInputError(f"{address!r} is not a daemon address; give a socket's path or http://HOST:PORT")
             self.path, self.origin = None, f"http://{url.netloc}"
+
+    def here(self) -> DaemonAddress:
+        """Return this process's address in place of one that another process has found, perhaps on another node."""
+        if not vars(self).get("_is_found") or self.path is None:  # earlier releases did not record it
+            return self
+        hint = str(self.path) if os.access(self.path.parent, os.F_OK) else None
+        address = DaemonAddress(daemon_address.find_daemon(hint=hint), self._token)
+        address._is_found = True
+        return address
 
     def __str__(self) -> str:
         return self.origin if self.path is None else str(self.path)

@@ -1,10 +1,16 @@
-"""Name the training job that this process belongs to. A head refuses a job once a later one has published."""
+"""Name the training job that this process belongs to. A head refuses a job once a later one has published.
+
+A job can have *attempts*, written PLACE:ID, such as the pods of one index or the jobs of a Ray cluster. An attempt
+supersedes only the earlier ones in its place, so a job that is superseded does not come back by trying again.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import secrets
+import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Final
@@ -13,6 +19,8 @@ from urllib.parse import quote
 HEADER: Final = "Patchswarm-Job"
 PROCESS: Final = "process="
 """Begins the name of a trainer that has no other."""
+ATTEMPT: Final = "#"
+"""Separates a job's name from its attempt, on the way to the local daemon. Names are quoted, so none contains it."""
 
 _MAX_NAME: Final = 512
 _THIS_PROCESS: Final = PROCESS + secrets.token_hex(8)
@@ -20,16 +28,42 @@ _FALLBACK: Final = ContextVar("job", default="")
 
 
 def job_name() -> str:
-    """Return $PATCHSWARM_JOB, or this run of a Slurm job, in ASCII. Without either, it is "" outside `as_trainer`."""
+    """Return $PATCHSWARM_JOB, or this run of a Slurm job, in ASCII. Without either, it is empty."""
     name, variable = os.environ.get("PATCHSWARM_JOB", ""), os.environ.get
     if not name and (number := variable("SLURM_JOB_ID")):
         name = f"{variable('SLURM_CLUSTER_NAME', 'slurm')}/{number}/{variable('SLURM_RESTART_COUNT', '0')}"
-    return quote(os.fsencode(name))[-_MAX_NAME:] or _FALLBACK.get()
+    return _quoted(name)
+
+
+def new_run_name() -> str:
+    """Return a name for one node's run of `patchswarm train`, in a job that has no name."""
+    return f"train-{secrets.token_hex(8)}"
+
+
+def is_run_name(name: str) -> bool:
+    """Return whether a name is from `new_run_name`."""
+    return bool(re.fullmatch("train-[0-9a-f]{16}", name))
+
+
+def pod_attempt() -> str:
+    """Return the attempt in $PATCHSWARM_POD, if any. A pod's replacement has its index, or else its host name."""
+    place, pod = os.environ.get("JOB_COMPLETION_INDEX") or os.uname().nodename, os.environ.get("PATCHSWARM_POD")
+    return f"pod-{_quoted(place)}:{_quoted(pod)}" if pod else ""
+
+
+def job_and_attempt() -> str:
+    """Return this process's job, with its Ray job as the attempt. Without a name, it is "" outside `as_trainer`."""
+    name, ray = job_name() or _FALLBACK.get(), sys.modules.get("ray")
+    with contextlib.suppress(AttributeError):  # an older Ray, or Ray Client
+        if name and ray and ray.is_initialized():
+            context = ray.get_runtime_context()  # job IDs start again in each session
+            return f"{name}{ATTEMPT}ray:{_quoted(context.get_session_name())}/{context.get_job_id()}"
+    return name
 
 
 def job_header() -> dict[str, str]:
     """Return the header that names the job. Earlier releases ignore it, whereas they refuse an unknown field."""
-    return {HEADER: name} if (name := job_name()) else {}
+    return {HEADER: name} if (name := job_and_attempt()) else {}
 
 
 @contextlib.contextmanager
@@ -40,3 +74,7 @@ def as_trainer() -> Iterator[None]:
         yield
     finally:
         _FALLBACK.reset(before)
+
+
+def _quoted(name: str) -> str:
+    return quote(os.fsencode(name))[-_MAX_NAME:]

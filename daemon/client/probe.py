@@ -19,6 +19,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from ..config.units import parse_duration_s
+from ..errors import BadInputError
 from .daemon_address import find_daemon
 
 QUESTIONS: Final = ("healthz", "readyz")
@@ -71,7 +72,10 @@ def main(arguments: list[str]) -> int:
         return int(stop.code or 0)
     limits = {"stream": ",".join(given.stream) or None, "max_lag": given.max_lag, "max_lag_s": given.max_lag_time}
     query = urlencode({key: value for key, value in limits.items() if value is not None})
-    problem = ask(Path(find_daemon()), f"{given.question}?{query}".rstrip("?"))
+    try:
+        problem = ask(Path(find_daemon()), f"{given.question}?{query}".rstrip("?"))
+    except BadInputError as error:
+        problem = str(error)
     if problem:
         print(problem, file=sys.stderr)  # noqa: T201
     return 1 if problem else 0

@@ -23,6 +23,8 @@ class PublishRight(msgspec.Struct, frozen=True):
     head: bytes
     job: str = ""
     """The job to which `patchswarm train` has given the home. All publishes of this node then belong to it."""
+    attempt: str = ""
+    """The job's attempt that this pod is."""
 
     @classmethod
     def load(cls, keys: Path) -> PublishRight | None:

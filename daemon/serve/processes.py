@@ -83,6 +83,14 @@ class Processes:
         self._spared = keeper.children()
         """The children that are not orphans: the keepers, and any that a shell started before it ran `exec`."""
 
+    def reap_beside(self, pid: int) -> None:
+        """Reap the orphans that have ended. `pid` is a child that the caller has started, and is never killed here."""
+        self._spared.add(pid)
+        with contextlib.suppress(ChildProcessError):
+            ended = os.WEXITED | os.WNOHANG | os.WNOWAIT
+            while (child := os.waitid(os.P_ALL, 0, ended)) and child.si_pid not in self._spared:
+                os.waitpid(child.si_pid, 0)
+
     @contextlib.asynccontextmanager
     async def run(
         self,

@@ -22,6 +22,7 @@ from ...storage.cleaners import protected
 from ...storage.errors import StorageError
 from ..client.aio_client import AsyncClient
 from ..client.daemon_address import SOCKET_NAME
+from ..client.train_notes import noted
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
 from ..trainer.outage import TRANSIENT, outage_limit_s
@@ -101,6 +102,10 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
                 _delete_unused(folder)
         except OSError as error:
             raise HomeError(f"{folder}: cannot keep homes here: {reason(error)}") from None
+        if notes := files.enter_context(noted(chosen.home.root, job)):
+            files.enter_context(protected(notes))
+        else:
+            _log.warning("cannot write to /tmp, so other processes need PATCHSWARM_HOME", home=str(chosen.home.root))
         yield chosen
 
 
@@ -159,12 +164,13 @@ class Training:
         for number in _PASSED_ON:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 asyncio.get_running_loop().add_signal_handler(number, self._signalled, number)
+        processes = Processes()
         if not self._seat.is_owner:
-            return await self._run_command()
+            return await self._run_command(processes)
         async with AsyncClient(self._socket) as client, asyncio.TaskGroup() as tasks:
-            supervisor = DaemonSupervisor(Processes(), client, self._seat.home, self._stream, None, as_json=as_json)
+            supervisor = DaemonSupervisor(processes, client, self._seat.home, self._stream, None, as_json=as_json)
             daemon = tasks.create_task(supervisor.run())
-            code = await self._run_command()
+            code = await self._run_command(processes)
             while not (self._stopped_by or _lock(self._seat.guests, fcntl.LOCK_EX)):  # noqa: ASYNC110 - flock has no event
                 await asyncio.sleep(_POLL_S)
             if self._child is not None and (problem := await self._hand_off()):
@@ -186,7 +192,7 @@ class Training:
         elif number == signal.SIGINT:  # a scheduler's repeated SIGTERM must not cut the hand-off short
             self._stopped_by = number
 
-    async def _run_command(self) -> int:
+    async def _run_command(self, processes: Processes) -> int:
         await self._until_entered()
         if self._stopped_by:
             return 128 + self._stopped_by
@@ -196,7 +202,8 @@ class Training:
         # Inherited descriptors stay open, because MPI launchers pass one.
         self._child = subprocess.Popen(self._command, env=environment, close_fds=False)  # noqa: S603, ASYNC220
         try:
-            while (code := self._child.poll()) is None:  # noqa: ASYNC110 - as in `Process.wait`
+            while (code := self._child.poll()) is None:
+                processes.reap_beside(self._child.pid)
                 await asyncio.sleep(_POLL_S)
         finally:
             self._child.terminate()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import copy
 import os
+import signal
+import sys
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -25,7 +27,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     example="patchswarm train -- torchrun --nproc-per-node 8 trainer.py",
     sections={
         "Common options": "--dir --linger --address",
-        "Network (only when joining)": "--site --listen --advertise --proxy --no-proxy",
+        "Network (only when joining)": "--site --listen --advertise --proxy --no-proxy --reconfigure",
     },
     context_settings={"allow_interspersed_args": False},
 )
@@ -60,6 +62,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     type=options.DURATION,
     help="The longest wait for the last version to leave this node.",
 )
+@options.reconfigure
 @click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 def train(
     *,
@@ -69,6 +72,7 @@ def train(
     listen: str,
     advertise: tuple[str, ...],
     linger_s: float,
+    reconfigure: bool,
     as_json: bool,
     address: tuple[str, ...] = (),
     proxy: str = "",
@@ -79,15 +83,17 @@ def train(
     Joins with the token in $PATCHSWARM_JOIN_TOKEN, from 'patchswarm invite --publish STREAM', and runs a daemon until
     COMMAND has ended and its last version has left the node. The exit code is that of COMMAND.
     """
+    if os.getpid() == 1:  # the kernel drops the signals that a container's first process does not handle
+        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
     import asyncio
-    import secrets
     import shutil
     import socket
     import tempfile
 
     from ....protocol.ids import digest
     from ....protocol.wire.enrollment import TokenError, decode_token
-    from ...client.job import job_name
+    from ...client.job import job_name, new_run_name, pod_attempt
     from ...pki.publish_right import PublishRight
     from ...serve.train import Training, free_memory, seat_in
     from ...telemetry import logs
@@ -103,14 +109,16 @@ def train(
     if not shutil.which(command[0]):
         raise BadInputError(f"{command[0]}: no such program", remedy="check PATH on this node")
     logs.configure("info", "json" if as_json else "auto")
-    (stream, head_site), job = token.publish, job_name() or f"train-{secrets.token_hex(8)}"
+    (stream, head_site), job = token.publish, job_name() or new_run_name()
     folder = folder.expanduser() if folder else Path(tempfile.gettempdir(), f"patchswarm-{os.geteuid()}")
     # With the machine in its name, a home stays this node's even if the folder turns out to be shared.
     name = f"train-{digest(token.invite + socket.gethostname().encode())[:5].hex()}"
     with seat_in(folder, name, job, _is_usable) as seat:
         if seat.is_owner:
             if seat.home.is_initialised():
-                joining.refresh(seat.home, text, address)
+                given = {"site": site, "listen": listen, "advertise": advertise, "proxy": proxy, "no_proxy": no_proxy}
+                changes = _changes(seat.home, given, head_site, reconfigure=reconfigure)
+                joining.refresh(seat.home, text, address, changes=changes)
             else:
                 enroll = partial(
                     setup.enroll,
@@ -125,7 +133,7 @@ def train(
                     no_proxy=no_proxy,
                 )
                 joining.make_home(seat.home, enroll)
-            PublishRight(stream, token.issuer, job).save(seat.home.keys)
+            PublishRight(stream, token.issuer, job, pod_attempt()).save(seat.home.keys)
         try:
             code = asyncio.run(Training(seat, stream, command, linger_s).run(as_json=as_json))
         finally:
@@ -135,6 +143,23 @@ def train(
 
 
 train.params += [copy.copy(each) for each in setup.join.params if each.name in {"address", "proxy", "no_proxy"}]
+
+
+def _changes(home: Home, given: dict[str, Any], head_site: str, *, reconfigure: bool) -> dict[str, dict[str, Any]]:
+    """Return what must change in a kept home. Its node may have a new IP address, as a replaced pod has."""
+    from ...admin.relocation import relocated
+    from ...config.schema import Config
+    from ..cluster.reconfigure import changes_for
+
+    node, changes = Config.load(home).node, dict[str, Any]()
+    if (listen := given["listen"]).endswith(":0"):  # any port will do, so the home keeps its own
+        listen = listen[:-1] + node.listen.rpartition(":")[2] if node.listen else _with_port(listen)
+    if not given["advertise"] and isinstance(moved := relocated(node).get("advertise"), tuple):
+        changes["advertise"] = (moved[-1], *moved[:-1])  # peers try the new one first
+    if reconfigure and not given["site"] and node.site != head_site:
+        changes["site"] = head_site
+    changes |= changes_for(home, given | {"listen": listen}, reconfigure=reconfigure).get("node", {})
+    return {"node": changes} if changes else {}
 
 
 def _is_usable(home: Home) -> bool:

@@ -11,7 +11,7 @@ import click
 from ...config.home import Home
 from ...errors import BadInputError
 from .. import console, options, sections
-from ..connect import socket_of
+from ..connect import home_of, socket_of
 from . import publish_options
 
 if TYPE_CHECKING:
@@ -125,6 +125,7 @@ def watch(
         reference=publish_options.reference(quantize_like, power_of_two=fp8_power_of_two),
         **given,
     )
+    home = home_of(home, socket)
     socket = socket_of(home, socket)
     if state is None and os.access(home.root, os.X_OK) and not os.access(home.root, os.W_OK):  # another user's daemon
         state = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser() / "patchswarm" / "watch"

@@ -35,13 +35,15 @@ _SILENT_MS: Final = 120_000  # a publish without retries outlasts a shorter part
 _SUSPECT_MS: Final = 8000  # the first keepalive probe has had 3 s for its answer
 
 
-class Enter(messages.Message, frozen=True):
+class Enter(messages.Message, frozen=True, omit_defaults=True):
     """Names the stream, and the job, which gets its number now. The name may be empty."""
 
     stream: StreamName
     job: str
     number: Counter
     """The number that the head gave this job before, or 0."""
+    attempt: str = ""
+    """The job's attempt, which a head of 0.4.0 or earlier ignores."""
 
 
 class Entered(messages.Message, frozen=True):

@@ -16,7 +16,7 @@ from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering
 from ....protocol.swarm.holdings import Holdings
 from ...client.errors import ConnectionLostError, LocalError, NotPublisherError, PublishBusyError, UnavailableError
-from ...client.job import PROCESS
+from ...client.job import ATTEMPT, PROCESS
 from ...net.driver import SwarmDriver
 from ...pki import tls
 from ...pki.publish_right import PublishRight
@@ -54,7 +54,7 @@ class RemoteHead:
         self._right = right
         self._entered: str | None = None
         self._entering = asyncio.Lock()
-        self._publishing: set[str] = set()
+        self._publishing: set[tuple[str, str]] = set()
         self._numbers: dict[str, int] = {}
         self._term = 0
 
@@ -123,9 +123,9 @@ class RemoteHead:
     @contextlib.asynccontextmanager
     async def assembling(self, job: str, begin: messages.Begin) -> AsyncIterator[RemoteAssembly]:
         """Hold the sole right to publish the next version."""
-        if (job := self._right.job or job) in self._publishing:
+        if (identity := self._identify(job)) in self._publishing:
             raise PublishBusyError(f"a publish to stream {self.stream} is in progress", remedy="wait for it to finish")
-        self._publishing.add(job)
+        self._publishing.add(identity)
         self._note_term()
         try:
             async with self._connected(job) as (link, entered):
@@ -135,16 +135,25 @@ class RemoteHead:
                 self._remember("", granted.job)
                 yield RemoteAssembly(link, granted)
         finally:
-            self._publishing.discard(job)
+            self._publishing.discard(identity)
+
+    def _identify(self, job: str) -> tuple[str, str]:
+        """Return the name and the attempt by which the head knows a caller."""
+        name, _, attempt = job.partition(ATTEMPT)
+        if name.startswith(PROCESS):
+            name += f"@{short(self._driver.node)}"
+        return self._right.job or name, attempt or self._right.attempt
 
     @contextlib.asynccontextmanager
     async def _connected(self, job: str) -> AsyncIterator[tuple[HeadLink, Entered]]:
-        name = self._right.job or (f"{job}@{short(self._driver.node)}" if job.startswith(PROCESS) else job)
+        name, attempt = self._identify(job)
         try:
             with contextlib.closing(await self._dial()) as link, self._watching(link):
                 try:
                     async with asyncio.timeout(_ANSWER_S):
-                        entered = await link.call(Enter(self.stream, name, self._numbers.get(name, 0)), Entered)
+                        entered = await link.call(
+                            Enter(self.stream, name, self._numbers.get(name, 0), attempt), Entered
+                        )
                 except TimeoutError:
                     raise UnavailableError(f"the head did not answer within {_ANSWER_S:g} s") from None
                 self._remember(name, entered.number)

@@ -52,6 +52,7 @@ class _Publish:
     """A stream's running publish. Its `deadline` is there for a later job to end it."""
 
     job: int
+    attempt: str
     nodes: Sequence[bytes]
     deadline: asyncio.Timeout
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -152,15 +153,23 @@ class RemoteTrainers:
     async def _turn(self, enter: Enter, nodes: Sequence[bytes]) -> AsyncIterator[int]:
         """Supersede the earlier jobs, and yield this one's number. Raises NotPublisherError once it is superseded."""
         stream, job = enter.stream, await self._number(enter, nodes, publishes=True)
-        while job == self._order(stream).publishing and (other := self._running.get(stream)):
+
+        def is_current() -> bool:
+            return job == self._order(stream).publishing and not self._order(stream).is_replaced(job, enter.attempt)
+
+        while is_current() and (other := self._running.get(stream)):
             # A node leads one publish of a job at a time, so it has given up its earlier one.
-            if other.job == job and other.nodes[0] != nodes[0]:
+            if (
+                other.job == job
+                and other.nodes[0] != nodes[0]
+                and not self._order(stream).is_replaced(job, other.attempt)
+            ):
                 raise PublishBusyError(f"a publish to stream {stream} is in progress", remedy="wait for it to finish")
             if not other.deadline.expired():
                 other.deadline.reschedule(0)
             await other.ended.wait()
-        if job == self._order(stream).publishing:
-            own = self._running[stream] = _Publish(job, nodes, asyncio.timeout(None))
+        if is_current():
+            own = self._running[stream] = _Publish(job, enter.attempt, nodes, asyncio.timeout(None))
             try:
                 async with own.deadline:
                     yield job
@@ -171,6 +180,11 @@ class RemoteTrainers:
             finally:
                 self._running.pop(stream).ended.set()
         _log.warning("refused a superseded job", stream=stream, job=enter.job, node=short(nodes[0]))
+        if job == self._order(stream).publishing and self._order(stream).is_replaced(job, enter.attempt):
+            raise NotPublisherError(
+                f"{enter.attempt} of job {enter.job} is superseded: a later one has begun to publish stream {stream}",
+                remedy="stop this one",
+            )
         raise NotPublisherError(
             f"job {enter.job or 'of this node'} is superseded: a later job has begun to publish stream {stream}",
             remedy="stop this one, or start it again with a new name in PATCHSWARM_JOB",
@@ -182,7 +196,8 @@ class RemoteTrainers:
             before = self._order(enter.stream)
             known = before.with_signed(max((each.job for each in self._gossip.routes(enter.stream)), default=0))
             number = known.number(enter.job, nodes[0], enter.number)
-            if (order := known.with_job(enter.job, number, nodes, publishes=publishes)) != before:
+            order = known.with_job(enter.job, number, nodes, publishes=publishes)
+            if (order := order.with_attempt(number, enter.attempt, publishes=publishes)) != before:
                 await finish(asyncio.to_thread(order.save, self._path(enter.stream)))
                 self._orders[enter.stream] = order
             if order.publishing != known.publishing:

@@ -67,6 +67,7 @@ class Script:
 
     def __init__(self, world: World, _command: object, env: Mapping[str, str], **_: object) -> None:
         process = world.spawn(world.scheduler.process.host, SCRIPT, threading.Event().wait, **env)
+        self.pid = 0
         self.poll = lambda: process.code
         self.terminate = lambda: world.scheduler.end(process)
 
@@ -76,6 +77,9 @@ class Supervised:
 
     def __init__(self, world: World) -> None:
         self._world = world
+
+    def reap_beside(self, _pid: int) -> None:
+        """Do nothing, because simulated processes leave no orphans."""
 
     @contextlib.asynccontextmanager
     async def run(self, line: Sequence[str], environment: Mapping[str, str], stop_s: float) -> AsyncIterator[object]:

@@ -137,6 +137,7 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "daemon.admin.decommission._stop_daemon": stop_daemon,
         "daemon.admin.relocation.address_here": lambda _: scheduler.process.host.address,
         "daemon.client.job._THIS_PROCESS": "process=trainer",
+        "daemon.client.train_notes._PLACES": (),
         "daemon.config.sizing.is_on_volume": lambda _: False,
         "daemon.mirror.bucket.Bucket": lambda _: store,
         "daemon.node.node.KernelLoader": lambda *_, **__: loader,

@@ -1,5 +1,6 @@
 """Nodes with a publish token publish through a head that runs no rank. The daemons are real."""
 
+import contextlib
 import datetime as dt
 import json
 import os
@@ -147,6 +148,24 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
     Cluster.until(lambda: not rights(host, "s"))
     assert head.client.status("s").head.version == 4
     for node in (old, both, new):
+        node.stop()
+
+
+def test_a_later_attempt_ends_the_publish_of_the_one_that_it_replaces(fleet):
+    old, new = joined(fleet, fleet.head.invite("--publish", "tries"), "stale", "replacement")
+
+    def begin(node, job):
+        channel = channels.enter_context(Channel(node.client.socket, "tries", 60, job=job))
+        channel.call(m.Begin(LAYOUT, "", [bytes.fromhex(node.client.node().node)]), m.Granted)
+
+    with contextlib.ExitStack() as channels:
+        begin(old, "job#ray:1")
+        with pytest.raises(PublishBusyError):
+            begin(new, "job")
+        begin(new, "job#ray:2")
+        with pytest.raises(NotPublisherError, match="ray:1 of job job is superseded"):
+            begin(new, "job#ray:1")
+    for node in (old, new):
         node.stop()
 
 

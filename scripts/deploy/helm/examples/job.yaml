@@ -21,6 +21,7 @@ spec:
       subdomain: trainer
       restartPolicy: OnFailure
       terminationGracePeriodSeconds: 600 # the pod ends as soon as its last step has left
+      shareProcessNamespace: true # as PID 1, Python would miss a SIGTERM while it starts
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -37,6 +38,7 @@ spec:
             - patchswarm
             - train
             - --dir=/scratch/patchswarm
+            - --reconfigure
             - --
             - torchrun
             - --nnodes=2 # EDIT

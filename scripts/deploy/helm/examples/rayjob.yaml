@@ -17,6 +17,7 @@ spec:
       template:
         spec: &pod
           terminationGracePeriodSeconds: 600 # the pod ends as soon as its last step has left
+          shareProcessNamespace: true # as PID 1, Python would miss a SIGTERM while it starts
           enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
@@ -30,7 +31,7 @@ spec:
           containers:
             - name: ray
               image: registry.example.com/trainer:1 # EDIT: your trainer's image, with patchswarm installed
-              command: [patchswarm, train, --dir=/scratch/patchswarm, --, bash, -c]
+              command: [patchswarm, train, --dir=/scratch/patchswarm, --reconfigure, --, bash, -c]
               args: ['ulimit -n 65536; eval "exec $KUBERAY_GEN_RAY_START_CMD"']
               resources: # EDIT: the disk needs 3.35 times this pod's share of the model, plus what the trainer downloads
                 requests: {cpu: 32, ephemeral-storage: 100Gi}
