@@ -176,6 +176,7 @@ def gateway(*, engine_urls: tuple[str, ...], home: Home, socket: Path | None, as
         raise BadInputError(
             f"--engine-url is given {len(engine_urls)} times: a gateway drives one engine; start one for each"
         )
+    home = connect.home_of(home, socket)
     config = connect.config_of(home) if socket is None or home.is_initialised() else Config()
     settings = section_of(config.gateway, given | {"engine_url": engine_urls[0] if engine_urls else None})
     connect.require_here(home, socket)

@@ -13,7 +13,7 @@ from ...config.units import parse_address
 from ...errors import BadInputError
 from .. import options, sections
 from ..cluster import setup
-from ..connect import config_of, require_here, socket_of
+from ..connect import config_of, home_of, require_here, socket_of
 
 if TYPE_CHECKING:
     from ....protocol.wire.enrollment import Token
@@ -182,7 +182,9 @@ def route(
     given = {name for name in ("listen", *settings) if source(name) is click.core.ParameterSource.COMMANDLINE}
     if haproxy_socket and given - {"ca_file"}:
         raise BadInputError("your own HAProxy's settings come from its haproxy.cfg: give them to --print-config")
-    if token is not None:
+    if token is None:
+        home = home_of(home, socket)
+    else:
         require_here(home, socket)
         if not haproxy_socket:  # before the join, which may spend a token's only use
             find_haproxy()

@@ -74,7 +74,7 @@ async def test_a_refused_change_leaves_the_home_as_it_is(cluster, root):
         ([token, f"--slot-dir={root}/elsewhere"], Exit.BAD_INPUT, "does not move them"),
         ([token, "--listen=0.0.0.0:7340"], Exit.BAD_INPUT, "give --advertise"),
         ([token, "--advertise=0.0.0.0:7340"], Exit.BAD_INPUT, "wildcard"),
-        ([token, "--proxy=socks5://127.0.0.1:1"], Exit.BAD_INPUT, "proxy"),
+        ([token, "--proxy=socks5://127.0.0.1:1"], Exit.BAD_INPUT, "only http://"),
     ]:
         with home.lock():  # as a daemon does
             result = await cluster.command("host", "join", "--reconfigure", "--site=b", *arguments)
