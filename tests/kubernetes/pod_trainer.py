@@ -20,6 +20,7 @@ LLAMA = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
     "dtype": "bfloat16",
+    "eos_token_id": None,
     "vocab_size": VOCABULARY,
     "hidden_size": WIDTH,
     "intermediate_size": WIDTH,
@@ -63,6 +64,16 @@ def digest(weights):
     return xxhash.xxh3_64_hexdigest(b"".join(each.view(torch.uint8).numpy().tobytes() for each in weights.values()))
 
 
+def write_tokenizer(folder):
+    """Write one with a token for each byte. It has no end token, so every answer has its full length."""
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+    tokenizer = Tokenizer(models.BPE(dict(zip(sorted(pre_tokenizers.ByteLevel.alphabet()), itertools.count())), []))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "PreTrainedTokenizerFast"}')
+
+
 def train(given, stopping=(), **group):
     import torch
     import torch.distributed as dist
@@ -77,6 +88,8 @@ def train(given, stopping=(), **group):
     dist.init_process_group("gloo", timeout=timedelta(minutes=10), **group)
     rank, base = dist.get_rank(), Path(tempfile.mkdtemp())
     (base / "config.json").write_text(json.dumps(LLAMA if given.model == "llama" else {}))
+    if given.model == "llama":
+        write_tokenizer(base)
     publisher = Publisher(os.environ["PATCHSWARM_STREAM"], side_files=base)
     try:
         latest = publisher.client.status(publisher.stream).head
