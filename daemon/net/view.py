@@ -201,8 +201,8 @@ class View:
     def coming(self, stream: str, current: bytes) -> PatchState | None:
         """Return the next patch to apply, once its layout is stored.
 
-        That is the first one of the planned chain, or else one that is still being encoded. It starts from the version
-        `current`, or from nothing if that is empty.
+        That is the first one of the planned chain, or else one that is still being encoded or has ended since the last
+        plan. It starts from the version `current`, or from nothing if that is empty.
         """
         if stream in self._swarm.downloader.planner.seeding:
             return None
@@ -214,10 +214,10 @@ class View:
             step = following.route[0]
             found = [table[step.attempt]] if step.attempt in table and step.source == current else []
         else:
-            found = [
-                each
-                for each in table.values()
-                if each.stream == stream and each.transition is None and each.source == current
+            found = [each for each in table.values() if each.stream == stream and each.source == current]
+            awaits_plan = following is not None and following.newest == current
+            found = [each for each in found if each.transition is None] or [
+                each for each in found if awaits_plan and each.opening is not None
             ]
         ready = [each for each in found if not each.lacks_layout() and not self._is_ours(each)]
         return max(ready, key=lambda each: each.version, default=None)

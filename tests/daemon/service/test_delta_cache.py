@@ -230,3 +230,18 @@ async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkey
                 for start in (1, 3):
                     assert leads(await read(node, start, 4), publishing.versions[start - 1], publishing.versions[3])
     assert len(decoded) == len(set(decoded)) > 0
+
+
+async def test_an_early_build_is_kept_between_the_end_of_its_patch_and_the_next_plan(monkeypatch):
+    with short_path() as root:
+        async with head_of(root) as head, member_of(head, root) as member:
+            publishing, swarm = Publishing(head, root), member.driver.swarm
+            await member.committed(STREAM, await publishing.step())
+            first, patches = swarm.gossip.head_digest(STREAM), swarm.downloader.inventory.patches
+            monkeypatch.setattr(swarm.downloader.planner, "plan", lambda stream: None)
+            await publishing.step()
+            await until(lambda: any(each.source == first and each.transition for each in patches.values()))
+            (step,) = (each for each in patches.values() if each.source == first)
+            with monkeypatch.context() as patched:
+                patched.setattr(type(step), "lacks_layout", lambda self: False)
+                assert member.driver.view.coming(STREAM, first) is step
