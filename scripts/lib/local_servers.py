@@ -23,8 +23,8 @@ S3_ENVIRONMENT = {
 
 
 @contextlib.contextmanager
-def run_seaweedfs(scratch: Path) -> Iterator[str]:
-    """Run `weed` with an empty bucket, and yield its S3 endpoint."""
+def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
+    """Run `weed` with an empty bucket, and yield its S3 endpoint on loopback. That also listens on `host`."""
     scratch.mkdir()
     key = {"accessKey": S3_ENVIRONMENT["AWS_ACCESS_KEY_ID"], "secretKey": S3_ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
     # The second user makes the bucket.
@@ -45,6 +45,7 @@ def run_seaweedfs(scratch: Path) -> Iterator[str]:
         "volume.preStopSeconds": 0,
         "filer.localSocket": scratch / "filer.sock",
         "s3.localSocket": scratch / "s3.sock",
+        "s3.ip.bind": host,
         "s3.port.iceberg": 0,
         "s3.config": scratch / "s3.json",
     }

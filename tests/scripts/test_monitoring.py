@@ -38,7 +38,7 @@ async def test_rules_and_panels_ask_for_what_the_daemon_says(head):
     }
     asked = {name for name in asked if not re.fullmatch(r"patchswarm_stage_seconds_bucket", name)}
     assert asked
-    assert asked <= said
+    assert asked - said == {"patchswarm_secrets_failing"}, "only the chart's head has that; see test_chart_head.py"
     assert json.loads((MONITORING / "dashboard.json").read_text())["panels"]
 
 

@@ -6,9 +6,9 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import msgspec
+from support.certificates import write_certificate
 
 from patchswarm.daemon.kubernetes.api import Metadata, Secret, Secrets
-from support.certificates import write_certificate
 
 
 class SecretsServer(HTTPServer):

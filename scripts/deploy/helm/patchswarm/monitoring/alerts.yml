@@ -57,3 +57,10 @@ groups:
         annotations:
           summary: "recent versions of {{ $labels.stream }} would not survive a loss of the kind {{ $labels.loss }}"
           action: "patchswarm status on the head; start another rollout host, or set mirror.url"
+      - alert: PatchswarmSecretsFailing
+        expr: patchswarm_secrets_failing > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot save its backup or tokens in their Secrets"
+          action: "patchswarm status in the head's pod shows the cause"
