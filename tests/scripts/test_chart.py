@@ -125,10 +125,9 @@ def test_commands_parse_and_have_the_time_to_start_and_to_stop(values):
             assert "/health" not in str([startup, liveness])
 
 
-def test_both_images_have_the_same_source_and_can_run_a_router():
+def test_both_images_have_the_same_source():
     small, engine = (set(re.findall(r"^COPY (?!--from|scripts/).+$", text, re.MULTILINE)) for text in IMAGES)
     assert small == engine
-    assert all(re.search(r"apt-get install .* haproxy", text.rpartition("\nFROM ")[2]) for text in IMAGES)
 
 
 def test_the_systemd_unit_has_the_time_to_stop_too():

@@ -91,7 +91,7 @@ spec:
         timeoutSeconds: 10
         failureThreshold: 15 # five minutes, because a restart costs a whole load
       readinessProbe:
-        httpGet: {path: "/health?unpublished=ok", port: gateway}
+        httpGet: {path: "/health?unpublished=ok&held=ok", port: gateway}
         periodSeconds: 5
         timeoutSeconds: 5
         failureThreshold: 4
