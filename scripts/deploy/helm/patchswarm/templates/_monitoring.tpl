@@ -11,7 +11,7 @@ initContainers:
     command:
       - sh
       - -ec
-      - echo "$0" >/dev/shm/metrics.cfg; PATH=$PATH:/usr/sbin; exec haproxy -W -db -f /dev/shm/metrics.cfg
+      - echo "$0" >/dev/shm/metrics.cfg; PATH=$PATH:/usr/sbin; exec haproxy -db -f /dev/shm/metrics.cfg
       - |
         global
           maxconn 64
