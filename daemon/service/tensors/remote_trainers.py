@@ -112,8 +112,10 @@ class RemoteTrainers:
             case messages.HandOff():
                 await until(lambda: stream not in self._running or node not in self._running[stream].nodes, _ENTER_S)
                 lasting = Holdings.of(self._driver.swarm, stream).without_trainers()
-                if (stranded := stranded_version(lasting, node)) is None:
-                    await sync_recipe(self._driver.swarm, self._sessions.context.store, lasting.newest())
+                if (stranded := stranded_version(lasting, node)) is None and (newest := lasting.newest()):
+                    # A head with a copy does not sync that, but relies on its chain from a snapshot.
+                    for recipe in newest, self._driver.view.stored_recipe(stream, newest.target):
+                        await sync_recipe(self._driver.swarm, self._sessions.context.store, recipe)
                 return messages.Stranded(stranded)
             case messages.Begin() if request.nodes[:1] == [node]:
                 await self._require_right(stream, request.nodes)
