@@ -180,7 +180,8 @@ async def test_no_second_cluster_is_made_or_saved(release):
     outage = iter([503])
     async with release.pod("foreign") as head:
         assert "run-join belongs to another cluster" in head.node.keeper.problems()[0]
-    assert not (release.writes or (release.root / "empty").exists())
+    assert not release.writes
+    assert not (release.root / "empty").exists()
 
 
 async def test_a_head_signs_only_reserved_numbers_and_its_successor_skips_them(release):

@@ -5,11 +5,23 @@ import json
 
 import pytest
 from kubelab.tools import NODE_IP
-from kubernetes.harness import SMALL_IMAGE, STAND_IN_IMAGE, STREAM, until
+from kubernetes.harness import SMALL_IMAGE, STREAM, until
 from kubernetes.trainers import job
 from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
 
 NO_HOSTS = {"head": {"image": SMALL_IMAGE}, "hosts": {"replicas": 0}}
+TRAINER = """
+import json, os, pathlib, sys, tempfile, time, numpy, patchswarm, xxhash
+
+(pathlib.Path(base := tempfile.mkdtemp()) / "config.json").write_text("{}")
+publisher = patchswarm.Publisher(os.environ["PATCHSWARM_STREAM"], side_files=base)
+weights = numpy.random.rand(256, 256).astype("float16")
+for step in range(1, int(sys.argv[1]) + 1):
+    weights[step % 256] += 1
+    version, digest = publisher.publish({"w": weights}), xxhash.xxh3_64_hexdigest(weights.tobytes())
+    print(json.dumps({"version": version, "step": step, "digest": digest}), flush=True)
+    time.sleep(int(sys.argv[2]))
+"""
 
 
 def secret(namespace, name):
@@ -24,9 +36,19 @@ def steps(namespace, name):
     return [each for each in namespace.records(f"{name}-0") if "digest" in each]
 
 
+def start_trainer(namespace, name, count, pause_s=0, secrets=()):
+    """Run the example's Job on one pod, without torch."""
+    *others, workload = job("run", SMALL_IMAGE, name=name, pods=1)
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    container["command"][container["command"].index("--") + 1 :] = ["python", "-c", TRAINER]
+    container["args"] = [str(count), str(pause_s)]
+    container["envFrom"] += [{"secretRef": {"name": each}} for each in secrets]
+    namespace.apply(*others, workload)
+
+
 def train(namespace, name, count):
     """Run a Job to its end, delete it, and return its last step."""
-    namespace.apply(*job("run", STAND_IN_IMAGE, "--steps", count, "--pause", 0, name=name, pods=1))
+    start_trainer(namespace, name, count)
     namespace.kubectl("wait", "--for=condition=complete", f"job/{name}", "--timeout=15m")
     until(lambda: len(steps(namespace, name)) == count, "the trainer's log")
     namespace.kubectl("delete", "job", name)
@@ -96,9 +118,7 @@ def test_a_run_goes_on_while_its_head_gets_a_mirror_gives_up_its_claim_and_retur
 
     namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "store"}, "stringData": store})
     release = namespace.install("run", {"mirror": {"secret": "store"}, "routers": {"env": store}}, wait=False)
-    *others, trainer = job("run", STAND_IN_IMAGE, pods=1)
-    trainer["spec"]["template"]["spec"]["containers"][0]["envFrom"].append({"secretRef": {"name": "store"}})
-    namespace.apply(*others, trainer)
+    start_trainer(namespace, "trainer", 10_000, pause_s=8, secrets=["store"])
     goes_on()
     traffic = release.traffic(pause_s=2)
 

@@ -12,7 +12,7 @@ from .. import options, sections
 
 @click.command(
     cls=sections.Command,
-    example="patchswarm head --secrets run --pod UID --stream qwen --site a --advertise run-head:7340",
+    example="patchswarm head --secrets r --pod 1 --stream s --site a --advertise h:7340",
     sections={
         "Common options": "--secrets --pod --stream --trust-hosts",
         "Storage": "--mirror --keep-copy",
