@@ -180,7 +180,7 @@ def join(*, token: str, home: Home, as_json: bool, reconfigure: bool = False, **
     if not (reconfigure or (home.is_initialised() and (given["address"] or joining.is_expiring(home)))):
         _introduce(home, *enroll(token, home, quiet=as_json, **given), as_json=as_json)
         return
-    logs.configure("warning", "json" if as_json else "auto")
+    logs.configure("info", "json" if as_json else "auto")
     if joining.make_home(home, lambda: enroll(token, home, quiet=as_json, **given)):
         how = "created"
     else:

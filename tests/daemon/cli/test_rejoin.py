@@ -54,7 +54,8 @@ async def test_an_expired_host_rejoins_even_after_a_crash_between_its_two_files(
         assert await cluster.served("host", (await cluster.publish(model(1, 1))).version) == model(1, 1)
 
 
-async def test_a_refused_rejoin_changes_neither_the_home_nor_the_token(root):
+async def test_a_refused_rejoin_changes_neither_the_home_nor_the_token(root, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", Mock())
     async with Cluster(root) as cluster:
         head, host = cluster.head, await cluster.join("host")
         await expire(cluster, "host")

@@ -45,7 +45,8 @@ async def move(cluster, file):
 
 
 @pytest.mark.parametrize("way", ["mirror", "peer", "--address"])
-async def test_a_host_behind_nat_finds_the_head_and_gets_the_next_version_as_a_step(root, way):
+async def test_a_host_behind_nat_finds_the_head_and_gets_the_next_version_as_a_step(root, way, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", lambda *_: None)
     (root / "mirror").mkdir()
     async with Cluster(root, mirror={"url": f"file://{root}/mirror"} if way == "mirror" else {}) as cluster:
         await enroll(cluster, "host", token := invite(cluster, cluster._first.config))  # which names no mirror
