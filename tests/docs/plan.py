@@ -164,7 +164,9 @@ SHELL = {
     "docs/reference/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/patch-size.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
-    "docs/kubernetes.md": dict.fromkeys(("helm", "kubectl"), _CLUSTER),
+    "docs/kubernetes.md": dict.fromkeys(
+        ("helm install", "kubectl apply", "helm upgrade", "kubectl scale", "kubectl delete"), _CLUSTER
+    ),
     "docs/upgrading.md": {
         "sudo scripts/install": Read("needs systemd", _INSTALL),
         **dict.fromkeys(("helm template", "helm install"), _CLUSTER),

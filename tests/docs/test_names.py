@@ -5,6 +5,7 @@ import re
 from pathlib import PurePosixPath
 
 import pytest
+import yaml
 
 from patchswarm.daemon.config.schema import Config
 
@@ -42,12 +43,15 @@ for _path in SOURCES:
         MODULES.setdefault(_ending, []).append(_path)
 
 PACKAGES = {path.parent.name for path in SOURCES if path.stem == "__init__"}
+CHART_VALUES = yaml.safe_load((ROOT / "scripts/deploy/helm/patchswarm/values.yaml").read_text())
 
 
 def is_defined(dotted):
-    """Return whether a dotted name is a configuration key, a module, or a name in a module's source."""
+    """Return whether a dotted name is a configuration key, a value of the chart, a module, or a name in a module's source."""
     parts = tuple(dotted.split("."))
     if parts[1] in getattr(getattr(Config(), parts[0], None), "__struct_fields__", ()):
+        return True
+    if parts[1] in CHART_VALUES.get(parts[0], ()):
         return True
     count = max(count for count in range(1, len(parts) + 1) if parts[:count] in MODULES)
     return count == len(parts) or any(
