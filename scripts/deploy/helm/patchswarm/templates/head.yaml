@@ -82,13 +82,14 @@ spec:
             {{- with $head.volumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
           startupProbe: # no readiness probe, because nodes must reach a head that is still catching up
             exec: {command: [python3, -m, patchswarm.daemon.client.probe, healthz]}
-            periodSeconds: 3
-            timeoutSeconds: 10
-            failureThreshold: 600
+            periodSeconds: 5
+            timeoutSeconds: 30
+            failureThreshold: 360
           livenessProbe:
             exec: {command: [python3, -m, patchswarm.daemon.client.probe, healthz]}
-            periodSeconds: 20
-            timeoutSeconds: 10
+            periodSeconds: 30
+            timeoutSeconds: 30
+            failureThreshold: 10 # a head on a busy node is slow, but not dead
       {{- include "patchswarm.metrics" (list $ $head) | nindent 6 }}
       volumes:
         {{- if $head.replaceable }}
