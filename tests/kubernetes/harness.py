@@ -97,6 +97,7 @@ class Namespace:
 
     def logs(self, prefix=""):
         """Return the whole lines of all containers so far in pods whose names begin so, the oldest container first."""
+        assert self._recorder.is_alive(), "the watch on pods has ended, so logs may be missing"
         texts = [file.read_text(errors="replace") for file in sorted(self.folder.glob(f"???-{prefix}*.log"))]
         return "".join(text[: text.rfind("\n") + 1] for text in texts)
 
@@ -129,7 +130,7 @@ class Namespace:
 
     @property
     def _pods_watch(self):
-        return f"/api/v1/namespaces/{self.name}/pods?watch=true&timeoutSeconds=86400"
+        return f"/api/v1/namespaces/{self.name}/pods?watch=true&resourceVersion=0&timeoutSeconds=86400"
 
     def _start(self, *arguments, output):
         return subprocess.Popen(["kubectl", *arguments], env=self.environment, stdout=output, stderr=output)
