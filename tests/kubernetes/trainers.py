@@ -2,12 +2,14 @@
 
 import copy
 import json
+import secrets
 from pathlib import Path
 
 import yaml
 
 EXAMPLES = Path(__file__).parents[2] / "scripts/deploy/helm/examples"
 SCRIPT = "/code/train.py"
+RAY_TOKEN = secrets.token_hex(32)
 CODE = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
@@ -40,7 +42,11 @@ def ray_pod(release, image, name, head=None):
     group = cluster["workerGroupSpecs"][0] if head else cluster["headGroupSpec"]
     fit(pod := group["template"]["spec"])
     (container,), address = pod["containers"], f"{head or '127.0.0.1'}:6379"
-    container["env"].append({"name": "RAY_USAGE_STATS_ENABLED", "value": "0"})
+    container["env"] += [
+        {"name": "RAY_USAGE_STATS_ENABLED", "value": "0"},
+        {"name": "RAY_AUTH_MODE", "value": cluster["authOptions"]["mode"]},
+        {"name": "RAY_AUTH_TOKEN", "value": RAY_TOKEN},
+    ]
     if head:
         copied = {key: copy.deepcopy(container[key]) for key in ("image", "env", "securityContext", "volumeMounts")}
         wait = ["bash", "-c", f"until ray health-check --address {address}; do sleep 5; done"]

@@ -12,6 +12,7 @@ spec:
   shutdownAfterJobFinishes: true
   rayClusterSpec:
     rayVersion: 2.61.0 # EDIT: the Ray in the image
+    authOptions: {mode: token} # whoever can submit a Ray job can publish; needs Ray 2.52 and KubeRay 1.5.1
     headGroupSpec:
       rayStartParams: {}
       template:
