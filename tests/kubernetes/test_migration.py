@@ -58,7 +58,8 @@ class Install:
             "qwen": STREAM,
             "16GB|1TB": "10MB",
             "replicas: 2\n": "replicas: 1\n",
-            r"requests: \{cpu.*?\}": "requests: {cpu: 10m, memory: 16Mi}",
+            r"requests: \{cpu.*?\}": f"requests: {SMALL_REQUESTS['head']['resources']['requests']}",
+            "timeoutSeconds: 10": "timeoutSeconds: 60",
             r"\{storage: \w+": "{storage: 5Gi",
             r"nodeSelector: \{.*\}": f"nodeSelector: {LINUX}",
             "/dev/shm/patchswarm": self.slot_path,
@@ -78,8 +79,9 @@ class Install:
         self.namespace.apply(*map(self.read, ("route", *hosts)))
 
     def apply_head(self):
-        self.namespace.apply(self.read("head"))
+        self.namespace.apply(self.read("head").replace("replicas: 1", "replicas: 0"))  # saves a start before the patch
         self.namespace.kubectl("patch", "statefulset", "patchswarm-head", "--patch", self.read("patches/route"))
+        self.namespace.kubectl("scale", "statefulset", "patchswarm-head", "--replicas=1")
         self.wait("statefulset/patchswarm-head")
 
     def wait(self, workloads):

@@ -82,6 +82,7 @@ spec:
             exec: {command: [python3, -m, patchswarm.daemon.client.probe, healthz]}
             periodSeconds: 20
             timeoutSeconds: 10
+            failureThreshold: 15 # the probe itself is slow on a busy node
           readinessProbe:
             exec: {command: [python3, -m, patchswarm.daemon.client.probe, readyz, --stream={{ include "patchswarm.stream" . }}, --max-lag-time=2min]}
             timeoutSeconds: 10
