@@ -23,7 +23,7 @@ from ...protocol.wire.manifest import Header
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek
 from ...storage.catalog.database import Mark
-from ...storage.catalog.signed_log import FORGOTTEN, decode_log, encode_log
+from ...storage.catalog.signed_log import FORGOTTEN, SETTING, decode_log, encode_log
 from ...storage.slots.disk.root import HOME_KEY
 from ..config import schema
 from ..config.home import FORMAT, RESTORED, RESTORED_TEXT, TOKENS, Home, write_private
@@ -51,6 +51,7 @@ _SMALL_ROSTER: Final = 2000  # 78 kB; the mirror has all members
 _SMALL_USES: Final = 6000  # 220 kB
 _LOG: Final = "catalog.signed"
 _OF_VERSIONS: Final = (ObjectKind.HEADER, ObjectKind.OPENING, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
+_OF_SLOTS: Final = (HOME_KEY.encode(), b"doubts/", b"findings/")
 _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
 
 
@@ -176,14 +177,15 @@ def restore(
 
 def restore_over(archive: Archive, home: Home) -> None:
     """Restore a head's backup into an older home of it, which keeps its weights and takes over. Raises DaemonError."""
-    files = dict(archive.files)
-    if _LOG in files:  # the slots still belong to this home
-        files[_LOG] = encode_log(each for each in decode_log(files[_LOG]) if each.name != HOME_KEY.encode())
+    saved = decode_log(archive.files.get(_LOG, b""))
+    saved = [each for each in saved if not (each.what == SETTING and each.name.startswith(_OF_SLOTS))]
     with home.lock():
+        # After a power cut, only the log has the home's last records.
+        own = decode_log(log.read_bytes()) if (log := home.root / _LOG).exists() else []
         write_private(home.root / RESTORED, RESTORED_TEXT)
         begin_term(home.root, takes_over=True)
         known = invites.files(home.invites)
-        _write_files(home, files)
+        _write_files(home, archive.files | {_LOG: encode_log(own + saved)})
         invites.merge(home.invites, known)  # a withdrawal on either side holds
         _fill_catalog(home, Identity.load(home), archive)
 

@@ -25,8 +25,9 @@ RETRY_S: Final = 2.0
 
 
 async def prepare(home: Home, settings: Settings) -> None:
-    """Leave a home with these settings. Only an empty one waits for the API server. Raises DaemonError."""
-    found = await _read(settings.secrets, is_needed=not home.is_initialised())
+    """Leave a home with these settings. Only a restore or a first start needs the API server. Raises DaemonError."""
+    is_whole = home.is_initialised() and not _is_restoring(home)
+    found = await _read(settings.secrets, is_needed=not is_whole)
     if home.is_initialised():
         home.check()
         for each in found:
@@ -52,6 +53,12 @@ async def prepare(home: Home, settings: Settings) -> None:
         _configure(home, settings)
 
 
+def _is_restoring(home: Home) -> bool:
+    """Whether no daemon has run since a restore began. Half of one would take over, and overwrite the backup."""
+    term = stored_term(home.root)
+    return term.is_new and not term.term
+
+
 async def _read(secrets: Secrets, *, is_needed: bool) -> list[Secret]:
     """Return the Secrets, the backup's first. Unless they are needed, stop at the first that cannot be read."""
     said = ""
@@ -63,7 +70,7 @@ async def _read(secrets: Secrets, *, is_needed: bool) -> list[Secret]:
         except UnreachableError as error:
             if is_needed:
                 if said != (said := str(error)):
-                    _log.warning("waiting for the Secrets, because the home is empty", reason=said)
+                    _log.warning("waiting for the Secrets, to make or restore the home", reason=said)
                 await asyncio.sleep(RETRY_S)
                 continue
         return found
@@ -77,7 +84,7 @@ def _catch_up(home: Home, secret: Secret, pod: str) -> None:
     stamp, term, state = Stamp.of(secret), stored_term(home.root), State.load(home)
     if term.replaced_by > stamp.term:
         return  # the head has moved out of this release, which the daemon reports
-    if term.term or not term.is_new:
+    if not _is_restoring(home):
         if (stamp.term, stamp.serial) <= (term.term, state.serial):
             return
         if state.pod == pod:

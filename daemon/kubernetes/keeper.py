@@ -8,7 +8,6 @@ in blocks, so that a restored head can go on above them when no peer can tell it
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import time
 from collections.abc import Callable
@@ -21,7 +20,6 @@ from prometheus_client import Gauge
 
 from ...protocol.gossip.window import Order
 from ...protocol.wire.enrollment import decode_token
-from ...storage.errors import StorageError
 from ..admin import backup
 from ..admin.inventory import StateInventory
 from ..config.home import Home
@@ -43,7 +41,8 @@ AUDIT_S: Final = 20.0
 """How often the Secrets are read while nothing changes in the home."""
 RESERVED: Final = 200
 """The numbers in a block. It is renewed when half are left, and the rest last through an outage of the API server."""
-_PUBLISH_S: Final = 10.0
+_WAIT_S: Final = 8.0
+_MAX_BYTES: Final = backup.SECRET_BYTES - (16 << 10)  # the rest is for the stamp
 _REST: Final = 10  # while many hosts join, backups take at most a tenth of a core
 _NONE: Final = (0, -1)
 
@@ -71,7 +70,6 @@ class Keeper:
         self._saved: object = None
         self._written: Secret | None = None
         self._audit_s, self._backup_s = -math.inf, 0.0
-        self._is_deleted = False
         self._problem = ""
         driver.fence.reserve = self._reserve
         self.gauge = Gauge("patchswarm_secrets_failing", "Whether the backup or tokens are unsaved", registry=None)
@@ -89,7 +87,9 @@ class Keeper:
                 rest_s, self._backup_s = _REST * self._backup_s, 0.0
                 await asyncio.sleep(max(POLL_S, rest_s))
         except asyncio.CancelledError:
-            await within(POLL_S, self.sync())
+            if self._driver.fence.signed_here:  # a new serial exposes each snapshot of the claim from before
+                self._saved = None
+            await within(_WAIT_S, self.sync(audit=True))  # the upgrade that ends this pod may have blanked the Secrets
             raise
 
     async def sync(self, *, audit: bool = False) -> None:
@@ -101,7 +101,7 @@ class Keeper:
                     self._audit_s = time.monotonic() + AUDIT_S
             except _OutdatedError:
                 raise
-            except (DaemonError, StorageError, OSError) as error:
+            except Exception as error:  # the run must go on without its backup
                 before, self._problem = self._problem, f"the head's backup or tokens are not saved: {error}"
                 if before != self._problem:
                     _log.error("the head's backup or tokens are not saved; will retry", reason=str(error))
@@ -109,29 +109,33 @@ class Keeper:
                 self._problem = ""
 
     async def _sync(self) -> None:
-        found, missing, self._is_deleted = dict[str, Secret](), None, False
-        for suffix in ("head", "join", "publish"):
+        head, found = await self._read("head"), dict[str, Secret]()
+        await self._require_latest(head)
+        failure: DaemonError | None = None
+        for suffix in ("join", "publish"):
             try:
-                found[suffix] = await self._secrets.read(suffix)
+                found[suffix] = await self._read(suffix)
             except MissingSecretError as error:
-                missing, self._is_deleted = error, suffix == "head"
-                if self._is_deleted:
-                    raise
-            else:
-                if found[suffix] != self._written:
-                    await asyncio.to_thread(require_own, found[suffix], self._driver.identity)
-        await self._require_latest(found["head"])
-        await self._renew_tokens(found["join"].data.get("group-token", b"") if "join" in found else b"")
-        await self._save(found.pop("head"))
+                failure = error
+        try:
+            await self._renew_tokens(found["join"].data.get("group-token", b"") if "join" in found else b"")
+        except DaemonError as error:
+            failure, found = error, {}
+        await self._save(head)
         values = {
             "join": {"token": self._state.join_token.encode(), "group-token": self._state.group_token.encode()},
             "publish": {"token": self._state.publish_token.encode()},
         }
         for suffix, secret in found.items():
             await self._secrets.write(secret, values[suffix])
-        if missing:
-            raise missing
+        if failure:
+            raise failure
         await self._vouch()
+
+    async def _read(self, suffix: str) -> Secret:
+        if (secret := await self._secrets.read(suffix)) != self._written:
+            await asyncio.to_thread(require_own, secret, self._driver.identity)
+        return secret
 
     async def _require_latest(self, secret: Secret) -> None:
         stamp, term = Stamp.of(secret), self._driver.term
@@ -147,8 +151,8 @@ class Keeper:
 
     async def _renew_tokens(self, group_token: bytes) -> None:
         state, head = self._state, (self._home, self._driver.identity, self._config, self._gossip.members)
+        await self._store(join_token=await asyncio.to_thread(tokens.renewed, state.join_token, *head))
         await self._store(
-            join_token=await asyncio.to_thread(tokens.renewed, state.join_token, *head),
             publish_token=await asyncio.to_thread(tokens.renewed, state.publish_token, *head, self._settings.stream),
             group_token=group_token.decode(errors="replace") or state.group_token or token_urlsafe(32),
         )
@@ -189,19 +193,22 @@ class Keeper:
         reserved = self._to_reserve()
         if (summary := await self._summary()) == self._saved and secret == self._written:
             return
-        await self._store(serial=max(stamp.serial, self._state.serial) + 1, pod=self._settings.pod)
-        if self._state.reserved is None and reserved is not None:  # the write may succeed without an answer
-            await self._store(reserved={})
+        values = await self._next_stamp(secret, reserved)
         await self._driver.persist()
-        data = await asyncio.to_thread(self._backup)
-        stamp = Stamp(self._driver.term.stored.term, self._state.serial, secret.metadata.uid, reserved)
-        values = {BACKUP: data, STAMP: msgspec.json.encode(stamp)}
-        if sum(map(len, values.values())) > backup.SECRET_BYTES:
-            raise HomeError(f"the backup has {len(data)} bytes, and a Secret holds 1 MiB", remedy="withdraw old tokens")
+        values[BACKUP] = data = await asyncio.to_thread(self._backup)
+        if len(data) > _MAX_BYTES:
+            raise HomeError(f"{len(data)} bytes are too many for a Secret", remedy="use 'patchswarm backup' meanwhile")
         self._written = await self._secrets.write(secret, values)
         await self._store(reserved=reserved)
         self._saved, self._driver.fence.reserved_before = summary, reserved if is_unconfirmed else None
         _log.info("saved the head's backup", into=secret.metadata.name, size_bytes=len(data))
+
+    async def _next_stamp(self, secret: Secret, reserved: dict[str, Order] | None) -> dict[str, bytes]:
+        await self._store(serial=max(Stamp.of(secret).serial, self._state.serial) + 1, pod=self._settings.pod)
+        if self._state.reserved is None and reserved is not None:  # the write may succeed without an answer
+            await self._store(reserved={})
+        stamp = Stamp(self._driver.term.stored.term, self._state.serial, secret.metadata.uid, reserved)
+        return {STAMP: msgspec.json.encode(stamp)}
 
     def _backup(self) -> bytes:
         began_s = time.thread_time()
@@ -233,11 +240,20 @@ class Keeper:
                 return self._driver.fence.is_on  # otherwise, the first promise may be on its way
             return order <= reserved.get(stream, _NONE)
 
-        if is_free():
-            return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_PUBLISH_S):
-                await self.sync(audit=True)
-        if not (is_free() or self._is_deleted):
-            cause = self._problem or "the API server is slow"
-            raise UnreachableError(f"cannot reserve version {order[1]} of {stream}, because {cause}", remedy="")
+        try:
+            if not is_free():
+                await within(_WAIT_S, self.sync(audit=True))
+            if not is_free():  # a backup that is too large, or any other fault in saving, must not stop the run
+                async with asyncio.timeout(_WAIT_S), self._lock:
+                    await self._require_latest(secret := await self._read("head"))
+                    reserved = self._to_reserve()
+                    await self._secrets.write(secret, await self._next_stamp(secret, reserved))
+                    await self._store(reserved=reserved)
+            if is_free():
+                return
+            cause = "this head does not sign that stream now"
+        except MissingSecretError:
+            return  # its promise is gone too
+        except (DaemonError, TimeoutError) as error:
+            cause = str(error) or "the API server is slow"
+        raise UnreachableError(f"cannot reserve version {order[1]} of {stream}: {cause}", remedy="")

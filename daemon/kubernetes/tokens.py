@@ -7,7 +7,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from ...protocol.gossip.membership import Members
-from ...protocol.wire.enrollment import decode_token, encode_token
+from ...protocol.wire.enrollment import Grant, decode_token, encode_token
+from ...protocol.wire.signatures import peek
 from ..config.home import Home
 from ..config.schema import Config
 from ..pki import enrollment, invites
@@ -27,6 +28,7 @@ def renewed(text: str, home: Home, own: Identity, config: Config, members: Membe
         token is None
         or (invite := invites.find(home.invites, token.invite.hex())) is None
         or members.is_revoked(invite_key_id(token.invite))
+        or (token.grant and own.issuing and peek(token.grant, Grant).issuer != own.issuing.record)  # it ends with that
         or invite.uses_left < USES / 2
         or invite.expires_s < members.unix_s + TTL_S / 2
         or (token.publish and token.publish[0] != publish)

@@ -127,7 +127,7 @@ class RestoreEvidence:
     def _reserved(self) -> dict[str, tuple[int, int]] | None:
         """Return the last numbers that the earlier homes had reserved, once it is time to go on above them."""
         reserved, streams = self._driver.fence.reserved_before, list(filter(self._is_own, self._gossip.streams))
-        if reserved is None or (reserved and time.monotonic() < self._started_s + SKIP_AFTER_S):
+        if reserved is None or time.monotonic() < self._started_s + SKIP_AFTER_S:
             return None
         latest = filter(None, map(self._gossip.head_header, streams))
         is_outdated = any((each.epoch, each.version) > reserved.get(each.stream, (0, -1)) for each in latest)

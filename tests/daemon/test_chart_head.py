@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import dataclasses
+import datetime as dt
 import os
 import shutil
 import time
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,11 +22,13 @@ from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, HomeError, UnreachableError
 from patchswarm.daemon.kubernetes import bootstrap, keeper, tokens
 from patchswarm.daemon.kubernetes.state import BACKUP, Settings, Stamp, archive_in, token_in
-from patchswarm.daemon.pki import invites, revocation
+from patchswarm.daemon.pki import ca, invites, revocation
 from patchswarm.daemon.pki.issuers import invite_key_id
+from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError
 from patchswarm.daemon.publish import restore_evidence
 from patchswarm.daemon.sharded.job_order import JobOrder
+from patchswarm.protocol.gossip.membership import Members
 from patchswarm.protocol.wire.messages import ObjectKind
 
 
@@ -243,6 +247,72 @@ async def test_a_claim_from_an_old_snapshot_is_brought_up_to_date(release):
         await release.publish(head)
     async with release.pod("snapshot") as head:
         assert await release.publish(head) > 1
+
+
+async def test_a_head_that_stops_outdates_its_snapshots_and_fills_blanked_secrets(release):
+    async with release.pod() as head:
+        await release.publish(head)
+        await head.node.keeper.sync()
+        before = Stamp.of(release.secrets["head"])
+    assert Stamp.of(release.secrets["head"]).serial > before.serial
+    async with release.pod():
+        release.put("head", {})
+    assert "keys/ca.key" in release.saved()
+
+
+@pytest.mark.parametrize("fault", [(keeper, "_MAX_BYTES", 1), (tokens, "renewed", Mock(side_effect=ValueError))])
+async def test_a_head_that_cannot_save_still_reserves_and_publishes(release, monkeypatch, fault):
+    async with release.pod() as head:
+        before = release["head"][BACKUP]
+        monkeypatch.setattr(*fault)
+        assert await release.publish(head, version=1000) == 1000
+        assert head.node.keeper.problems()
+    assert release["head"][BACKUP] == before
+    monkeypatch.undo()
+    monkeypatch.setattr(restore_evidence, "SKIP_AFTER_S", 0)
+    async with release.pod("empty") as head:
+        assert await release.publish(head) == 1001 + keeper.RESERVED
+
+
+async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_invites(release, monkeypatch):
+    foreign = Mock(streams={"s": Mock(publisher=bytes(32))}, nodes={})
+    monkeypatch.setattr("patchswarm.daemon.pki.enrollment.read_gossip", lambda *_: foreign)
+    async with release.pod() as head:
+        await head.node.keeper.sync()
+        assert "does not sign stream s" in head.node.keeper.problems()[0]
+        assert len(invites.listing(head.home.invites)) == 1
+    assert "keys/ca.key" in release.saved()
+
+
+async def test_an_interrupted_restore_is_finished_and_keeps_what_only_the_old_home_has(release, monkeypatch):
+    home, *_ = await release.prepare()
+    with open_catalog(home) as catalog:
+        catalog.put("doubts/s", b"theirs")
+        (home.keys / "later").touch()
+        release.put("head", {BACKUP: backup.create(home), "stamp": msgspec.json.encode(Stamp(1, 1))})
+        (home.keys / "later").unlink()
+        catalog.put("doubts/s", b"ours")
+    home.catalog.unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(backup, "_write_files", Mock(side_effect=InterruptedError))
+        with pytest.raises(InterruptedError):
+            await release.prepare()
+    outage = iter([503])
+    release.refuses = lambda *_: next(outage, None)
+    await release.prepare()
+    assert (home.keys / "later").exists()
+    with open_catalog(home) as catalog:
+        assert catalog.get("doubts/s") == b"ours"
+
+
+def test_a_join_token_is_replaced_with_its_issuing_key(tmp_path):
+    head, token = make_head(tmp_path / "head"), ""
+    authority, members = head.identity.issuing, Members(head.identity.ca_public_key)
+    for _ in range(2):
+        issuing = ca.make_issuer(authority.key, authority.certificate, dt.datetime.now(dt.UTC))
+        given = head.home, dataclasses.replace(head.identity, issuing=issuing), head.config, members
+        old, token = token, tokens.renewed(token, *given)
+        assert old != token == tokens.renewed(token, *given)
 
 
 def test_a_small_backup_fits_after_months_of_changing_hosts(tmp_path):

@@ -48,9 +48,11 @@ def head(*, home: Home, prefix: str, **given: Any) -> None:
     from ...kubernetes.bootstrap import prepare
     from ...kubernetes.state import Settings
     from ...node.main import run
+    from ...runtime.threads import ungrouped
     from ...telemetry import logs
 
     settings = Settings(secrets=Secrets.in_pod(prefix), **given)
     logs.configure("info", "auto")
     asyncio.run(prepare(home, settings))
-    run(home, chart=settings)
+    with ungrouped():
+        run(home, chart=settings)
