@@ -16,6 +16,7 @@ from ...protocol.chain.bootstrap_chain import is_sharded, needed_chain
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
 from ...protocol.sharding.records import Grant
+from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition
 from ...protocol.wire.messages import ObjectKind
@@ -327,11 +328,13 @@ class TrainerNode:
         return len(latest.parts) == 1 and self._baselines[stream].pending.parent != current.manifest
 
     async def _drop_old_slots(self, replica: Replica) -> None:
-        """Free whole copies once they are outdated. A leased one stays until its reader has finished."""
+        """Free outdated whole copies on which no version depends. A leased one stays until its reader has finished."""
         slots = replica.slots.slots()
         if not slots or replica.building_lock.locked():
             return
         if any(slot.manifest == self._gossip.head_digest(replica.stream) for slot in slots):
+            return
+        if Holdings.of(self._driver.swarm, replica.stream).needs_copies_on(self._driver.node):
             return
         async with replica.exclusive():
             while await self._make_way(replica.stream):

@@ -141,6 +141,11 @@ class Holdings:
         left = (self.without({node}).newest_order() for node in recipe.places - {MIRROR})
         return min(left, key=lambda order: order or (-1, -1), default=self.order_of(recipe))
 
+    def needs_copies_on(self, place: bytes) -> bool:
+        """Return whether the newest possible version would be lost if a place kept only its patches."""
+        rest = replace(self, places={**self.places, place: replace(self.places[place], versions=())})
+        return rest.newest_order() != self.newest_order()
+
     def order_of(self, recipe: Recipe | None) -> Order | None:
         """Return the version that a recipe makes."""
         header = self.gossip.announced(recipe.target) if recipe else None

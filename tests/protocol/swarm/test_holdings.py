@@ -2,6 +2,7 @@
 
 from support.swarm_world import World
 
+from patchswarm.protocol.chain.durability import Holding
 from patchswarm.protocol.swarm.holdings import Holdings
 from patchswarm.protocol.wire.manifest import Head
 
@@ -22,3 +23,21 @@ def test_a_head_that_was_restored_without_its_chunks_is_no_copy():
     assert after_restart(Head("qwen", 1, 1, version.digest)) == (1, 1)
     head.store.clear()
     assert after_restart() is None
+
+
+def test_an_outdated_copy_is_needed_while_nothing_else_leads_to_the_latest_version():
+    world = World()
+    head, host = world.fleet(a=1)
+    first, second = (world.publish(head, chunks=1) for _ in range(2))
+    world.until(lambda: host.has(second))
+    gossip = head.swarm.gossip
+    snapshot, step = (gossip.patches_to("qwen", each.digest)[0].attempt for each in (first, second))
+
+    def is_needed(patches, elsewhere=()):
+        places = {head.node: Holding([first.digest], patches), host.node: Holding(elsewhere)}
+        return Holdings(gossip, "qwen", places).needs_copies_on(head.node)
+
+    assert is_needed({step})
+    assert not is_needed({snapshot, step})
+    assert not is_needed({step}, [first.digest])
+    assert not is_needed((), [second.digest])
