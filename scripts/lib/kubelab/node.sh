@@ -55,7 +55,6 @@ disable_apparmor = true
 stats_collect_period = 300
 cni = {bin_dir = "$CNI", conf_dir = "/etc/cni/net.d"}
 END
-# Without cgroups for the QoS classes, a pod that requests nothing still gets some of a busy CPU.
 cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -66,8 +65,6 @@ tlsPrivateKeyFile: node.key
 clusterDNS: [$NODE_IP]
 clusterDomain: cluster.local
 cgroupDriver: cgroupfs
-cgroupsPerQOS: false
-enforceNodeAllocatable: []
 failCgroupV1: false
 failSwapOn: false
 oomScoreAdj: $(</proc/self/oom_score_adj)
