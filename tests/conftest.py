@@ -81,6 +81,14 @@ def _close_late_connections():
         yield
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _own_trainers(tmp_path_factory):
+    """A client without a home must not find the `train` of another worker, or of the user."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("patchswarm.daemon.client.train_notes._PLACES", (tmp_path_factory.mktemp("trainers"),))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _whole_slices():
     """Let a worker calibrate within its load, as it does on an idle machine. Tests of slices set their own length."""

@@ -17,10 +17,11 @@ from typing import Final
 from urllib.parse import quote
 
 HEADER: Final = "Patchswarm-Job"
+ATTEMPT_HEADER: Final = "Patchswarm-Job-Attempt"
 PROCESS: Final = "process="
 """Begins the name of a trainer that has no other."""
-ATTEMPT: Final = "#"
-"""Separates a job's name from its attempt, on the way to the local daemon. Names are quoted, so none contains it."""
+ATTEMPT: Final = "\0"
+"""Separates a job's name from its attempt within a process. They travel apart, or older daemons would see two jobs."""
 
 _MAX_NAME: Final = 512
 _THIS_PROCESS: Final = PROCESS + secrets.token_hex(8)
@@ -51,19 +52,25 @@ def pod_attempt() -> str:
     return f"pod-{_quoted(place)}:{_quoted(pod)}" if pod else ""
 
 
+def with_attempt(name: str, attempt: str) -> str:
+    """Return a job's name, followed by its attempt if it has one."""
+    return f"{name}{ATTEMPT}{attempt}" if attempt else name
+
+
 def job_and_attempt() -> str:
     """Return this process's job, with its Ray job as the attempt. Without a name, it is "" outside `as_trainer`."""
     name, ray = job_name() or _FALLBACK.get(), sys.modules.get("ray")
     with contextlib.suppress(AttributeError):  # an older Ray, or Ray Client
         if name and ray and ray.is_initialized():
             context = ray.get_runtime_context()  # job IDs start again in each session
-            return f"{name}{ATTEMPT}ray:{_quoted(context.get_session_name())}/{context.get_job_id()}"
+            return with_attempt(name, f"ray:{_quoted(context.get_session_name())}/{context.get_job_id()}")
     return name
 
 
 def job_header() -> dict[str, str]:
-    """Return the header that names the job. Earlier releases ignore it, whereas they refuse an unknown field."""
-    return {HEADER: name} if (name := job_and_attempt()) else {}
+    """Return the headers that name the job. Earlier releases ignore them, whereas they refuse an unknown field."""
+    name, _, attempt = job_and_attempt().partition(ATTEMPT)
+    return {header: value for header, value in ((HEADER, name), (ATTEMPT_HEADER, attempt)) if value}
 
 
 @contextlib.contextmanager

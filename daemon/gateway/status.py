@@ -178,9 +178,12 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 async def is_unpublished(client: AsyncClient, stream: str) -> bool:
     """Return whether the daemon has a peer, and yet knows no version of a stream."""
     with contextlib.suppress(LocalError):
-        if any(each.connected for each in await client.peers()):
-            known = (await client.cluster_streams()).streams
-            return all(each.version is None or each.deleted for each in known if each.stream == stream)
+        cluster = await client.cluster_streams()
+        if all(each.version is None or each.deleted for each in cluster.streams if each.stream == stream):
+            peers = [each for each in await client.peers() if each.connected]
+            # A peer's greeting names its versions before their records arrive.
+            epochs = (head.epoch for each in peers for head in each.heads if head.stream == stream)
+            return bool(peers) and all(epoch <= cluster.deletions.get(stream, -1) for epoch in epochs)
     return False
 
 

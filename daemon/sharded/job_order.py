@@ -82,7 +82,8 @@ class JobOrder(msgspec.Struct, frozen=True):
 
     def with_job(self, name: str, number: int, nodes: Iterable[bytes], *, publishes: bool) -> JobOrder:
         """Return the order after the head has heard of a job on these nodes."""
-        names = {_key(name.encode()): number} if name else {}
+        own = _key(name.encode())
+        names = {own: self.names.get(own, number)} if name else {}  # `with_order` needs a name to keep its number
         unites = publishes and number >= self.publishing and is_run_name(name)
         latest = {key: number if unites else max(number, self.nodes.get(key, 0)) for key in map(_key, nodes)}
         publishing = max(self.publishing, number) if publishes else self.publishing

@@ -102,7 +102,8 @@ class PublishEndpoint:
     async def _publish(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> PublishResult:
         directory = Path(call.body.directory)
         warnings = await asyncio.to_thread(lambda: nesting_warnings(directory) + optimizer_warnings(directory))
-        request = msgspec.structs.replace(call.body, job=call.body.job or call.request.headers.get(job.HEADER, ""))
+        name, attempt = (call.request.headers.get(each, "") for each in (job.HEADER, job.ATTEMPT_HEADER))
+        request = msgspec.structs.replace(call.body, job=job.with_attempt(call.body.job or name, attempt))
         try:
             result = await self._service.publish(call.stream, request, feed.progress)
         except NotACheckpointError as error:

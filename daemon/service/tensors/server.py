@@ -20,6 +20,7 @@ from ...api.server import serving_unix
 from ...client.errors import (
     ForbiddenError,
 )
+from ...client.job import with_attempt
 from ...client.schemas import PublishProgress, PublishRequest, PublishResult
 from ...errors import ConfigError, InUseError
 from ...runtime.peer_credentials import peer_credentials
@@ -109,11 +110,12 @@ class TensorServer:
                 return
             check_stream_name(hello.stream)
             connection.timeout_s = hello.timeout_s
+            job = with_attempt(hello.job, hello.attempt)
             if head := self._sessions.remote_head(hello.stream):
-                await head.enter(hello.stream, hello.job)
+                await head.enter(hello.stream, job)
             connection.send(self._welcome(hello.stream))
             while True:
-                await self._dispatch(connection, hello.stream, hello.job)
+                await self._dispatch(connection, hello.stream, job)
         except Exception as error:  # the trainer raises it, and a bug is also logged
             connection.send(failure_of(error))
 

@@ -16,7 +16,7 @@ import msgspec
 
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
-from ...client.job import as_trainer, job_and_attempt
+from ...client.job import ATTEMPT, as_trainer, job_and_attempt
 from .messages import (
     LENGTH_BYTES,
     REVISION,
@@ -73,8 +73,8 @@ class Channel:
             """All buffers, one after another."""
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
             with as_trainer():
-                hello = Hello(stream, timeout_s and 3 * timeout_s, job_and_attempt() if job is None else job)
-            self.welcome = self.call(hello, Welcome)
+                name, _, attempt = (job_and_attempt() if job is None else job).partition(ATTEMPT)
+            self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s, name, attempt), Welcome)
             self._resources = stack.pop_all()
 
     def send(self, message: Message) -> None:

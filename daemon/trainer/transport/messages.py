@@ -54,6 +54,7 @@ class Hello(Message, frozen=True):
     stream: str
     timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None
     job: str = ""
+    attempt: str = ""
 
 
 class Welcome(Message, frozen=True):

@@ -1,8 +1,11 @@
 """Which trainer may publish after pods and Ray jobs have come and gone."""
 
+import sys
+from unittest.mock import Mock
+
 import msgspec
 
-from patchswarm.daemon.client.job import new_run_name
+from patchswarm.daemon.client.job import job_header, new_run_name
 from patchswarm.daemon.sharded.job_order import JobOrder
 
 
@@ -49,3 +52,25 @@ def test_runs_without_a_name_become_one_job_by_publishing_together():
     assert head.allows(later := new_run_name(), "c")
     assert not any(head.allows(runs[nodes[0]], nodes) for nodes in ("a", "bac"))
     assert head.allows(later, "c")
+
+
+def test_a_backup_from_before_runs_were_united_inherits_the_later_jobs():
+    head, runs = Head(), {node: new_run_name() for node in "ab"}
+    for node, name in runs.items():
+        head.hears(name, node)
+    backup = head.order
+    assert all(head.allows(runs[nodes[0]], nodes) for nodes in ("ab", "b"))
+    assert head.allows("second", "c")
+    assert head.allows("third", "d")
+    head.order = backup.with_order(head.order)
+    assert not head.allows("second", "c")
+    assert head.allows("third", "d")
+
+
+def test_an_older_daemon_sees_one_job_inside_and_outside_ray(monkeypatch):
+    monkeypatch.setenv("PATCHSWARM_JOB", "run")
+    monkeypatch.setitem(sys.modules, "ray", None)
+    assert job_header() == {"Patchswarm-Job": "run"}
+    context = Mock(get_session_name=lambda: "session", get_job_id=lambda: "01")
+    monkeypatch.setitem(sys.modules, "ray", Mock(get_runtime_context=lambda: context))
+    assert job_header() == {"Patchswarm-Job": "run", "Patchswarm-Job-Attempt": "ray:session/01"}

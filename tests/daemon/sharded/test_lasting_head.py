@@ -159,12 +159,12 @@ def test_a_later_attempt_ends_the_publish_of_the_one_that_it_replaces(fleet):
         channel.call(m.Begin(LAYOUT, "", [bytes.fromhex(node.client.node().node)]), m.Granted)
 
     with contextlib.ExitStack() as channels:
-        begin(old, "job#ray:1")
+        begin(old, "job\0ray:1")
         with pytest.raises(PublishBusyError):
             begin(new, "job")
-        begin(new, "job#ray:2")
+        begin(new, "job\0ray:2")
         with pytest.raises(NotPublisherError, match="ray:1 of job job is superseded"):
-            begin(new, "job#ray:1")
+            begin(new, "job\0ray:1")
     for node in (old, new):
         node.stop()
 
