@@ -33,7 +33,7 @@ LAYOUTS = {
     "default": {},
     "everything": {
         "head": POD | {"replaceable": True, "image": "small"},
-        "routers": POD | {"args": ["--max-lag", 2]},
+        "routers": POD | {"args": ["--max-lag", 2], "storage": "20Gi"},
         "hosts": POD | {"base": "/models/base"},
         "engine": {"gpus": 0},
         "storageClass": "fast",
@@ -105,6 +105,9 @@ def test_pods_are_restricted_and_agree_with_the_images(values):
                 "capabilities": {"drop": ["ALL"]},
             }
             assert {mount["name"] for mount in each["volumeMounts"]} <= claims | {v["name"] for v in pod["volumes"]}
+            hidden = {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"} in each["env"]
+            assert hidden == (each["name"] != "serve")
+        assert container.get("envFrom") == ([{"secretRef": {"name": "store"}}] if "mirror" in values else None)
         assert container["ports"][0]["containerPort"] == DEFAULT_PORT
         for image in IMAGES:
             written = json.loads(re.search(r"^VOLUME (.+)$", image, re.MULTILINE)[1])
@@ -163,6 +166,21 @@ def test_a_limit_replaces_the_default_request_and_no_gpu_is_asked_for():
     resources = templates(render(**LAYOUTS["everything"]))["run-serve"]["spec"]["containers"][0]["resources"]
     assert resources["limits"] == {"memory": "1Gi"}
     assert "memory" not in resources["requests"]
+
+
+def test_the_routers_claims_can_meet_the_minimum_of_a_storage_class():
+    (claim,) = render(**LAYOUTS["everything"])["StatefulSet", "run-route"]["spec"]["volumeClaimTemplates"]
+    assert claim["spec"]["resources"]["requests"]["storage"] == "20Gi"
+
+
+def test_the_daemon_set_is_valid_and_releases_share_no_folder():
+    checker, folders = pytest.importorskip("kubernetes_validate"), set()
+    for namespace, release in ("a-b", "c"), ("a", "b-c"):
+        nodes = render(release, namespace, daemonSet={"enabled": True})["DaemonSet", f"{release}-node"]
+        checker.validate(nodes, "1.33", strict=True)
+        volumes = nodes["spec"]["template"]["spec"]["volumes"]
+        folders |= {each["hostPath"]["path"] for each in volumes if "hostPath" in each}
+    assert len(folders) == 4
 
 
 def test_text_stays_text():
@@ -282,6 +300,10 @@ def test_all_pods_have_metrics_and_queries_see_only_their_release(tmp_path):
         ({"stream": ""}, "set stream"),
         ({"stream": "Qwen/Qwen3"}, "1 to 64 letters"),
         ({"image": ""}, "set image"),
+        ({"image": "NEW_IMAGE"}, "not an image's name"),
+        ({"head": {"image": "https://registry.example.com/small:1"}}, "not an image's name"),
+        ({"mirror": {"url": "bucket/run"}}, "not a URL"),
+        ({"engine": {"gpus": 8, "args": ["--tensor-parallel-size=8", "-pp", 2]}}, "need 16 GPUs, but .* is 8"),
         ({"modelSize": "8B"}, "not a size"),
         ({"modelSize": 16}, "not a size"),
         ({"modelSize": "0GB"}, "between 1 byte"),

@@ -1,5 +1,6 @@
 # A torchrun trainer on several pods, in the namespace of the release "run". Change the lines marked EDIT.
 # When a pod fails, all ranks start again, so train.py must save and load its own checkpoints.
+# A second trainer in the namespace needs another name in the Service, its selector, the Job, subdomain and --master-addr.
 apiVersion: v1
 kind: Service
 metadata: {name: trainer}
@@ -24,6 +25,7 @@ spec:
       shareProcessNamespace: true # as PID 1, Python would miss a SIGTERM while it starts
       automountServiceAccountToken: false
       enableServiceLinks: false
+      tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001 # or any other user who can read the image's Python
@@ -50,10 +52,10 @@ spec:
             requests: {ephemeral-storage: 100Gi}
             limits: {nvidia.com/gpu: 8}
           envFrom:
-            - configMapRef: {name: run-trainer}
+            - configMapRef: {name: run-trainer} # EDIT: RELEASE-trainer. With a mirror, add its secretRef.
           env:
             - name: PATCHSWARM_JOIN_TOKEN
-              valueFrom: {secretKeyRef: {name: run-publish, key: token}}
+              valueFrom: {secretKeyRef: {name: run-publish, key: token}} # EDIT: RELEASE-publish
             - name: PATCHSWARM_JOB # a new Job supersedes all earlier ones
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
             - name: PATCHSWARM_POD # a new pod supersedes the one that it replaces

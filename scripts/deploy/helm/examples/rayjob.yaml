@@ -20,6 +20,7 @@ spec:
           terminationGracePeriodSeconds: 600 # the pod ends as soon as its last step has left
           shareProcessNamespace: true # as PID 1, Python would miss a SIGTERM while it starts
           enableServiceLinks: false
+          tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
           securityContext:
             runAsNonRoot: true
             runAsUser: 10001 # or any other user who can read the image's Python
@@ -38,10 +39,10 @@ spec:
                 requests: {cpu: 32, ephemeral-storage: 100Gi}
                 limits: {nvidia.com/gpu: 8}
               envFrom:
-                - configMapRef: {name: run-trainer}
+                - configMapRef: {name: run-trainer} # EDIT: RELEASE-trainer. With a mirror, add its secretRef.
               env:
                 - name: PATCHSWARM_JOIN_TOKEN
-                  valueFrom: {secretKeyRef: {name: run-publish, key: token}}
+                  valueFrom: {secretKeyRef: {name: run-publish, key: token}} # EDIT: RELEASE-publish
                 - name: PATCHSWARM_JOB # a new Ray cluster supersedes all earlier ones
                   valueFrom: {fieldRef: {fieldPath: "metadata.labels['ray.io/cluster']"}}
                 - {name: HOME, value: /scratch}

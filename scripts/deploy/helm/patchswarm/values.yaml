@@ -22,7 +22,7 @@ serviceAccount:
   annotations: {}
 
 engine:
-  # vllm or sglang
+  # vllm or sglang. The image must be built on that engine.
   name: vllm
   # The engine's own arguments, one in each item, such as [--max-model-len=8192].
   args: []
@@ -48,6 +48,7 @@ hosts:
   # The head and the routers take the following keys too.
   # Variables by name, such as {NCCL_DEBUG: INFO, HF_TOKEN: {secretKeyRef: {name: hub, key: token}}}.
   env: {}
+  # Make a shared claim readOnly, or Kubernetes may change the group of all its files.
   volumes: []
   volumeMounts: []
   podLabels: {}
@@ -69,8 +70,9 @@ head:
   keepCopy: auto
   # Trust every holder of the join token, so that one host's check of its first update spares the others a second load.
   trustHosts: false
-  # Default: 2.5 x the model + 2Gi.
+  # Default: 2.5 x the model + 2Gi. A replaceable head without a copy asks for 0.1 x the model + 2Gi of its node's disk.
   storage: ""
+  # Default requests: 2 CPUs and 4Gi.
   resources: {}
 
 routers:
@@ -78,6 +80,8 @@ routers:
   replicas: 2
   # More options of `patchswarm route`, such as [--max-lag=2].
   args: []
+  # Default: 2Gi. Raise it if the storage class has a larger minimum.
+  storage: ""
   # Default requests: 1 CPU and 4Gi.
   resources: {}
 
@@ -99,7 +103,7 @@ daemonSet:
 mirror:
   # A bucket for an encrypted copy of the weights, such as s3://bucket/run. Each release needs its own path.
   url: ""
-  # A Secret whose keys become variables of the head and the hosts, such as AWS_ACCESS_KEY_ID.
+  # A Secret whose keys become variables of the release's pods, such as AWS_ACCESS_KEY_ID. Give it to the trainer too.
   secret: ""
 
 # Let hosts outside this cluster reach the peer ports of the head and of each router.
@@ -130,7 +134,7 @@ monitoring:
   # Where Prometheus runs. The NetworkPolicies admit its pods to the metrics.
   namespace: monitoring
 
-# Let KEDA set the number of engines. This needs monitoring.enabled.
+# Let KEDA set the number of engines. This needs monitoring.enabled, and engines on one pod.
 autoscaling:
   enabled: false
   # Default: http://prometheus-operated.NAMESPACE:9090, with monitoring.namespace.

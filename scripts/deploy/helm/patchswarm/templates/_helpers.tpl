@@ -185,6 +185,13 @@ resources: {{- set $given "requests" $requests | toYaml | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{/* Takes VALUES: an item of env. CUDA images set "all", which gives a container that asks for no GPU those of its node. */}}
+{{- define "patchswarm.noGpus" -}}
+{{- if not (hasKey (.env | default dict) "NVIDIA_VISIBLE_DEVICES") -}}
+- {name: NVIDIA_VISIBLE_DEVICES, value: void}
+{{- end }}
+{{- end }}
+
 {{- define "patchswarm.mirrorCredentials" -}}
 {{- with .Values.mirror.secret -}}
 envFrom: [{secretRef: {name: {{ quote . }}}}]

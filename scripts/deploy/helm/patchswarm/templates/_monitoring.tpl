@@ -30,6 +30,7 @@ initContainers:
           server daemon /var/lib/patchswarm/home/patchswarm.sock
           server gateway 127.0.0.1:9000 weight 0
           server router 127.0.0.1:8100 weight 0
+    env: {{- include "patchswarm.noGpus" dict | nindent 6 }}
     ports:
       - {name: metrics, containerPort: 7343}
     resources: {requests: {cpu: 10m, memory: 128Mi}, limits: {memory: 128Mi}}

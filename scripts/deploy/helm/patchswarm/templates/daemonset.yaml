@@ -33,6 +33,7 @@ spec:
         - name: folders
           {{- omit (include "patchswarm.container" (list $ $values) | fromYaml) "securityContext" | toYaml | nindent 10 }}
           command: [install, -d, -m0750, -o10001, -g10001, {{ $home }}, {{ $slots }}]
+          env: {{- include "patchswarm.noGpus" $values | nindent 12 }}
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
           securityContext:
             runAsNonRoot: false
@@ -60,6 +61,7 @@ spec:
             - {name: PATCHSWARM_RETRY_S, value: "1800"}
             - {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: TOKEN, valueFrom: {secretKeyRef: {name: {{ include "patchswarm.joinSecret" . | quote }}, key: token}}}
+            {{- include "patchswarm.noGpus" $values | nindent 12 }}
           {{- include "patchswarm.resources" (list $values $requests) | nindent 10 }}
           volumeMounts: *mounts
       containers:
@@ -68,6 +70,7 @@ spec:
           command: [patchswarm, daemon]
           env:
             - {name: PATCHSWARM_HOME, value: {{ $home }}}
+            {{- include "patchswarm.noGpus" $values | nindent 12 }}
           {{- include "patchswarm.mirrorCredentials" . | nindent 10 }}
           ports:
             - {name: fleet, containerPort: {{ $port }}, hostPort: {{ $port }}}

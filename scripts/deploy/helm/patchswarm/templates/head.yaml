@@ -70,6 +70,7 @@ spec:
           env:
             - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             {{- include "patchswarm.env" $head | nindent 12 }}
+            {{- include "patchswarm.noGpus" $head | nindent 12 }}
           {{- include "patchswarm.mirrorCredentials" . | nindent 10 }}
           ports:
             - {name: fleet, containerPort: 7340}

@@ -52,6 +52,8 @@ spec:
             - {{ include "patchswarm.literal" . }}
             {{- end }}
           env: {{- include "patchswarm.nodeEnv" (list $routers $env) | nindent 12 }}
+            {{- include "patchswarm.noGpus" $routers | nindent 12 }}
+          {{- include "patchswarm.mirrorCredentials" . | nindent 10 }}
           ports:
             - {name: fleet, containerPort: 7340}
             - {name: route, containerPort: 8100}
@@ -72,5 +74,5 @@ spec:
         - {name: cache, emptyDir: {}}
         - {name: scratch, emptyDir: {}}
         {{- with $routers.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
-  volumeClaimTemplates: {{- include "patchswarm.claim" (list . "route" "home" "2Gi") | nindent 4 }}
+  volumeClaimTemplates: {{- include "patchswarm.claim" (list . "route" "home" ($routers.storage | default "2Gi")) | nindent 4 }}
 {{- end }}

@@ -6,6 +6,25 @@
 {{- if not (regexMatch "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$" $stream) }}
   {{- fail (printf "stream is %q; use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit" $stream) }}
 {{- end }}
+{{- range list $values $values.head $values.routers $values.daemonSet }}
+  {{- if and .image (not (regexMatch "^([^/]+/)?([a-z0-9._-]+/)*[a-z0-9._-]+(:[\\w.-]+)?(@\\w+:\\w+)?$" .image)) }}
+    {{- fail (printf "%q is not an image's name; write for example registry.example.com/patchswarm-vllm:1" .image) }}
+  {{- end }}
+{{- end }}
+{{- if not (regexMatch "^([a-z0-9]+://.+)?$" ($values.mirror.url | default "")) }}
+  {{- fail "mirror.url is not a URL; write for example s3://bucket/run" }}
+{{- end }}
+
+{{- $gpus := mul $values.engine.gpus $values.engine.pods }}
+{{- $workers := 1 }}
+{{- range list "tp|tensor[-_]parallel" "pp|pipeline[-_]parallel" }}
+  {{- with regexFindAll (printf "(?m)^--?(%s)([-_]size)?[=\n][0-9]+$" .) (join "\n" $values.engine.args) -1 }}
+    {{- $workers = last . | regexFind "[0-9]+" | mul $workers }}
+  {{- end }}
+{{- end }}
+{{- if and $gpus (gt $workers $gpus) }}
+  {{- fail (printf "the parallel sizes in engine.args need %d GPUs, but engine.gpus x engine.pods is %d" $workers $gpus) }}
+{{- end }}
 
 {{- $shared := "stream|site|join|home|socket|listen|grace|tls-cert" }}
 {{- range $section, $owned := dict
