@@ -42,7 +42,7 @@ def test_serve_takes_the_command_and_opens_no_port(tmp_path):
     variables = os.environ | VARIABLES | {"HOME": str(tmp_path), "ENGINE_ARGUMENTS": "--max-model-len 8192"}
     name, *arguments = subprocess.check_output(["bash", "-uc", TASK["run"]], env=variables, text=True).splitlines()
     given = main.commands[name].make_context(name, arguments).params
-    assert (name, given["stream"], given["listen"]) == ("serve", "policy", "")
+    assert (name, given["stream"], given["listen"], given["reconfigure"]) == ("serve", "policy", "", True)
     assert given["arguments"] == ("--tensor-parallel-size", "2", "--max-model-len", "8192")
 
 

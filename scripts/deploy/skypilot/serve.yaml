@@ -26,5 +26,5 @@ setup: |
 run: |
   cd ~
   export PATH=~/engine/bin:$PATH
-  exec patchswarm serve --listen '' --site "$SITE" --stream "$STREAM" --engine vllm -- \
+  exec patchswarm serve --reconfigure --listen '' --site "$SITE" --stream "$STREAM" --engine vllm -- \
     --tensor-parallel-size "$SKYPILOT_NUM_GPUS_PER_NODE" $ENGINE_ARGUMENTS
