@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 CHART, EXAMPLES = ROOT / "scripts/deploy/helm/patchswarm", ROOT / "scripts/deploy/helm/examples"
 SMALL_IMAGE, STAND_IN_IMAGE, VLLM_IMAGE = images.DAEMON, images.LAB, images.VLLM
 SMALL_REQUESTS = {
-    part: {"resources": {"requests": {"cpu": "10m", "memory": "64Mi"}}} for part in ("head", "routers", "hosts")
+    part: {"resources": {"requests": {"cpu": "50m", "memory": "64Mi"}}} for part in ("head", "routers", "hosts")
 }
 
 

@@ -11,8 +11,8 @@ from kubernetes.harness import until
 from kubernetes.pod_client import PROMPT, STREAM
 from transformers import LlamaConfig, LlamaForCausalLM
 
-ROUNDING = 0.05
-"""How far BF16 arithmetic may move a logprob."""
+ROUNDING = 0.1
+"""Over 300 steps, BF16 moves the top logprobs by up to 0.07, and a step moves one by 0.17 or more."""
 
 DIGEST_OF_FILES = """
 import json, pathlib, sys, xxhash
@@ -30,16 +30,17 @@ print(xxhash.xxh3_64_hexdigest(b"".join(tensors[name] for name in sorted(tensors
 class Run:
     """`trainer` is the name of a Job that trains pod_trainer.py's Llama from `seed`."""
 
-    def __init__(self, release, trainer, seed, *, real_engine, pause_s):
-        self.release, self.namespace, self.trainer, self.real_engine = release, release.namespace, trainer, real_engine
-        self.traffic = release.traffic(pause_s)
+    def __init__(self, release, trainer, seed):
+        self.release, self.namespace, self.trainer = release, release.namespace, trainer
+        self.traffic = release.traffic()
         self._weights = pod_trainer.steps("llama", seed)
         self._model = LlamaForCausalLM(LlamaConfig(**pod_trainer.LLAMA)).float().requires_grad_(requires_grad=False)
         self._digests, self._logprobs, self._signed, self._tokens = {}, {}, set(), set()
+        self._checked_s = 0
 
     def steps(self):
         """Return a record for each publish that has returned."""
-        return self.namespace.records(f"{self.trainer}-0-")
+        return [each for each in self.namespace.records(f"{self.trainer}-0-") if "step" in each and "seed" in each]
 
     def latest(self):
         return max((each["version"] for each in self.steps()), default=0)
@@ -79,10 +80,11 @@ class Run:
 
     def check_answers(self):
         """Each answer comes from this trainer's weights, at the version that it names."""
-        for answer in self.traffic.answers():
+        for answer in self.traffic.answers(self._checked_s):
+            self._checked_s = answer.ended_s
             self._replay(answer.end_version + 1)
             named = range(answer.version, answer.end_version + 1)
-            if self.real_engine:
+            if answer.logprobs:  # vLLM; the stand-in answers with a digest
                 errors = {version: self._error(answer, version) for version in self._logprobs}
                 closest = min(errors, key=errors.get)
                 assert closest in named, (answer, errors)

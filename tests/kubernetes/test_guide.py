@@ -1,11 +1,10 @@
 """Follow docs/kubernetes.md, and disturb its fleet while it trains and serves. The tests share that fleet, in order.
 
-The engine is real vLLM. PATCHSWARM_TEST_STAND_IN=1 selects the stand-in, which starts sooner.
+The engine is real vLLM until the upgrade. The new image has the stand-in, because the later events restart engines.
 """
 
 import contextlib
 import json
-import os
 import re
 import time
 from datetime import datetime
@@ -14,11 +13,10 @@ import pytest
 import yaml
 from docs.markdown import Page
 from kubelab import images
-from kubernetes.harness import SMALL_IMAGE, SMALL_REQUESTS, STAND_IN_IMAGE, VLLM_IMAGE, Release, is_ready, until
+from kubernetes.harness import SMALL_IMAGE, SMALL_REQUESTS, STAND_IN_IMAGE, VLLM_IMAGE, Release, is_ready, merged, until
 from kubernetes.runs import Run
 from kubernetes.trainers import job
 
-REAL = not os.environ.get("PATCHSWARM_TEST_STAND_IN")
 IMAGE, NEW_IMAGE = "registry.example.com/patchswarm-vllm:1", "registry.example.com/patchswarm-vllm:2"
 NEW_SITE = "eu-west/provider-b"
 INSTALL, TRAIN, UPGRADE, SCALE, REMOVE = (block.text for block in Page("docs/kubernetes.md").blocks)
@@ -29,7 +27,9 @@ def paste(namespace, text, count=None):
     """Run blocks of the page in one shell. This function holds every difference from the page."""
     trainer, cpu = namespace.folder / "trainer.yaml", namespace.folder / "cpu.yaml"
     trainer.write_text(yaml.safe_dump_all(job("run", IMAGE, "--model=llama", "--seed=1", "--pause=4")))
-    cpu.write_text(yaml.safe_dump(SMALL_REQUESTS | {"engine": {"args": list(images.VLLM_ARGUMENTS)}}))
+    # On a CPU, vLLM would otherwise add a worker process, which spins for a second after each request.
+    hosts = {"env": {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}, "resources": {"requests": {"cpu": "200m"}}}
+    cpu.write_text(json.dumps(merged(SMALL_REQUESTS, {"hosts": hosts, "engine": {"args": images.VLLM_ARGUMENTS}})))
     changes = {
         # What the reader fills in.
         "IMAGE": IMAGE,
@@ -45,14 +45,14 @@ def paste(namespace, text, count=None):
 
 @pytest.fixture(scope="module")
 def run(cluster, new_module_namespace, summary):
-    for name in (IMAGE, NEW_IMAGE):
-        images.tag(cluster, VLLM_IMAGE if REAL else STAND_IN_IMAGE, name)
+    images.tag(cluster, VLLM_IMAGE, IMAGE)
+    images.tag(cluster, STAND_IN_IMAGE, NEW_IMAGE)
     namespace, began_s = new_module_namespace("guide"), time.time()
     completion = json.loads(paste(namespace, INSTALL + TRAIN).split("\n")[-1])
     assert completion["weight_version_start"] >= 1
-    summary.append(f"{'vLLM' if REAL else 'The stand-in'} answered {time.time() - began_s:.0f} s after helm install.")
+    summary.append(f"vLLM answered {time.time() - began_s:.0f} s after helm install.")
     summary.append(ROW.format("event", "seconds", "requests", "lost", "no host", "steps", "longest gap"))
-    return Run(Release(namespace, "run"), "trainer", seed=1, real_engine=REAL, pause_s=0.5)
+    return Run(Release(namespace, "run"), "trainer", seed=1)
 
 
 @pytest.fixture(scope="module")
@@ -107,28 +107,8 @@ def delete(run, name):
 def test_the_page_gives_a_fleet_that_follows_the_trainer(run, event):
     with event("install"):
         assert [len(run.release.pods(each)) for each in ("head", "route", "serve")] == [1, 2, 2]
-    if REAL:
-        until(lambda: [each["gateways"][0]["method"] for each in run.hosts()] == ["delta"] * 2, "patches in place")
-
-
-def test_releases_with_one_stream_name_serve_only_their_own_weights(run, event, new_namespace):
-    small = {"head": {"image": SMALL_IMAGE}, "routers": {"image": SMALL_IMAGE}}
-    with event("two more releases"), contextlib.ExitStack() as stack:
-        releases, others = {}, []
-        for seed, namespace, name in ((2, new_namespace("neighbor"), "run"), (3, run.namespace, "other")):
-            releases[seed] = namespace.install(name, small, wait=False)
-            stack.callback(namespace.helm, "uninstall", name)
-            namespace.apply(job(name, IMAGE, "--model=llama", f"--seed={seed}", "--pause=4", name="second", pods=1))
-            stack.callback(namespace.kubectl, "delete", "job", "second", "--cascade=foreground")
-        for seed, release in releases.items():
-            release.ask()
-            others.append(Run(release, "second", seed, real_engine=False, pause_s=0.5))
-            stack.callback(others[-1].traffic.stop)
-        for other in others:
-            other.advance()
-            other.check()
-            assert other.traffic.lost() == []
-        assert [len(each.hosts()) for each in (run, *others)] == [2, 1, 1]
+    assert all(each.logprobs for each in run.traffic.answers())
+    until(lambda: [each["gateways"][0]["method"] for each in run.hosts()] == ["delta"] * 2, "patches in place")
 
 
 def test_deleting_the_head_loses_nothing(run, event):
@@ -140,13 +120,6 @@ def test_deleting_a_router_loses_nothing(run, event):
     with event("delete each router"):
         for pod in run.release.pods("route"):  # the client uses only one of them
             delete(run, pod)
-
-
-def test_deleting_a_host_loses_nothing(run, event):
-    nodes = {each["node"] for each in run.hosts()}
-    with event("delete a host"):
-        delete(run, "run-serve-0")
-    assert {each["node"] for each in run.hosts()} == nodes
 
 
 def test_deleting_a_trainer_pod_loses_nothing(run, event):
@@ -172,6 +145,14 @@ def test_an_upgrade_gives_every_pod_the_new_image_and_site(run, event):
     assert [each["image"] for pod in pods for each in pod["spec"]["containers"]] == [NEW_IMAGE] * 5
     assert [status(run, pod["metadata"]["name"])["site"] for pod in pods] == [NEW_SITE] * 5
     assert [each["site"] for each in run.hosts()] == [NEW_SITE] * 2
+    assert not run.traffic.answers()[-1].logprobs, "the old image's engine still answers"
+
+
+def test_deleting_a_host_loses_nothing(run, event):
+    nodes = {each["node"] for each in run.hosts()}
+    with event("delete a host"):
+        delete(run, "run-serve-0")
+    assert {each["node"] for each in run.hosts()} == nodes
 
 
 def test_steps_go_on_with_zero_hosts_which_then_catch_up(run, event):
@@ -194,6 +175,26 @@ def ready_since_s(pod):
     assert is_ready(pod)
     (ready,) = (each for each in pod["status"]["conditions"] if each["type"] == "Ready")
     return datetime.fromisoformat(ready["lastTransitionTime"]).timestamp() + 1
+
+
+def test_releases_with_one_stream_name_serve_only_their_own_weights(run, event, new_namespace):
+    small = {"head": {"image": SMALL_IMAGE}, "routers": {"image": SMALL_IMAGE}}
+    with event("two more releases"), contextlib.ExitStack() as stack:
+        releases, others = {}, []
+        for seed, namespace, name in ((2, new_namespace("neighbor"), "run"), (3, run.namespace, "other")):
+            releases[seed] = namespace.install(name, small, wait=False)
+            stack.callback(namespace.helm, "uninstall", name)
+            namespace.apply(job(name, IMAGE, "--model=llama", f"--seed={seed}", "--pause=4", name="second", pods=1))
+            stack.callback(namespace.kubectl, "delete", "job", "second", "--cascade=foreground")
+        for seed, release in releases.items():
+            release.ask()
+            others.append(Run(release, "second", seed))
+            stack.callback(others[-1].traffic.stop)
+        for other in others:
+            other.advance()
+            other.check()
+            assert other.traffic.lost() == []
+        assert [len(each.hosts()) for each in (run, *others)] == [2, 1, 1]
 
 
 def test_the_hosts_end_with_the_trainers_bytes(run):
