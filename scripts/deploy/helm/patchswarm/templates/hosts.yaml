@@ -31,7 +31,7 @@ spec:
   replicas: {{ . }}
   {{- end }}
   podManagementPolicy: Parallel # otherwise each pod would wait until the one before it serves
-  minReadySeconds: 15 # the routers must hear of a new host before the next one stops
+  minReadySeconds: 25 # the routers must hear of a new host before the next one stops, and one good probe lasts 20 s
   {{- if and (eq $pods 1) (ge (int $engines) 20) }}
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 10%}}
   {{- end }}
