@@ -190,7 +190,9 @@ def test_an_engine_on_two_pods_and_the_daemon_set_keep_their_homes_in_a_sharded_
     namespace.apply(trainers.job("patchswarm", STAND_IN_IMAGE, "--steps=1", pods=1))
     install.assert_serves(3)
     hosts = [*renamed.values(), "daemonset/patchswarm-node"]
-    namespace.exec(hosts[-1], "python3", "-c", f"import patchswarm; assert patchswarm.Client().wait('{STREAM}', 3, 120)")
+    namespace.exec(
+        hosts[-1], "python3", "-c", f"import patchswarm; assert patchswarm.Client().wait('{STREAM}', 3, 120)"
+    )
     assert install.states("identity", *hosts) == before
     assert max(install.states("received", *hosts)) < MODEL_BYTES / 10
 
@@ -228,7 +230,7 @@ with patchswarm.Client().lease("{STREAM}") as lease:
     (file,) = pathlib.Path(lease.path).glob("*.safetensors")
     print(json.dumps(dict(version=1, digest=xxhash.xxh3_64_hexdigest(file.read_bytes()[-{MODEL_BYTES}:]))))
 """
-    container = {"name": "engine", "image": SMALL_IMAGE, "command": ["python", "-c", read]}
+    container = {"name": "engine", "image": SMALL_IMAGE, "command": ["python", "-c", read]} | SMALL_REQUESTS["hosts"]
     container["env"] = [{"name": "PATCHSWARM_HOME", "value": paths["home"]}]
     container["volumeMounts"] = [{"name": name, "mountPath": path, "readOnly": True} for name, path in paths.items()]
     spec = {"containers": [container], "securityContext": {"runAsUser": 1234, "supplementalGroups": [10001]}}
