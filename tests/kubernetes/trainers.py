@@ -42,6 +42,7 @@ def ray_pod(release, image, name, head=None):
     group = cluster["workerGroupSpecs"][0] if head else cluster["headGroupSpec"]
     fit(pod := group["template"]["spec"])
     (container,), address = pod["containers"], f"{head or '127.0.0.1'}:6379"
+    container["resources"]["requests"]["cpu"] = "300m"  # Ray gives a node only 30 s to start
     container["env"] += [
         {"name": "RAY_USAGE_STATS_ENABLED", "value": "0"},
         {"name": "RAY_AUTH_MODE", "value": cluster["authOptions"]["mode"]},
