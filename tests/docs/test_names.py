@@ -47,7 +47,7 @@ CHART_VALUES = yaml.safe_load((ROOT / "scripts/deploy/helm/patchswarm/values.yam
 
 
 def is_defined(dotted):
-    """Return whether a dotted name is a configuration key, a value of the chart, a module, or a name in a module's source."""
+    """Return whether a dotted name is a configuration key, a chart value, a module, or a name in a module."""
     parts = tuple(dotted.split("."))
     if parts[1] in getattr(getattr(Config(), parts[0], None), "__struct_fields__", ()):
         return True
