@@ -48,8 +48,8 @@ def test_engines_on_two_pods_are_upgraded_one_at_a_time_and_never_mixed(namespac
     assert traffic.lost() == []
 
 
-def test_hosts_of_a_second_cluster_serve_through_the_exposed_addresses(new_namespace):
-    """A namespace without DNS stands in for that cluster. Both releases have one name."""
+def test_hosts_of_a_second_cluster_serve_through_the_exposed_addresses(new_namespace, cluster, request):
+    """A pod that reaches neither DNS nor other pods stands in for that cluster. Both releases have one name."""
     first, second = new_namespace("first"), new_namespace("second")
     run = first.install("run", {"hosts": {"replicas": 0}, "routers": {"replicas": 2}, "expose": {"type": "NodePort"}})
     services = [first.get("service", f"run-{name}-external") for name in ("head", "route-0", "route-1")]
@@ -58,14 +58,18 @@ def test_hosts_of_a_second_cluster_serve_through_the_exposed_addresses(new_names
     run.upgrade({"expose": {"head": head, "routers": routers}})
     publish(run)
 
-    second.apply(first.get("secret", "run-join") | {"metadata": {"name": "copy"}})
     second.kubectl("create", "configmap", "dns", "--from-literal=none=nameserver 127.0.0.1")
     hosts = {
-        "args": ["--gateway-advertise=127.0.0.1"],
         "volumes": [{"name": "dns", "configMap": {"name": "dns"}}],
         "volumeMounts": [{"name": "dns", "mountPath": "/etc/resolv.conf", "subPath": "none"}],
     }
-    second.install("run", {"join": {"secret": "copy"}, "site": "second", "hosts": hosts})
+    second.install("run", {"join": {"secret": "copy"}, "site": "second", "hosts": hosts}, wait=False)
+    host = until(lambda: second.kubectl("get", "pods", "-o", "jsonpath={.items[*].status.podIP}"), "the host's address")
+    pods = ",".join(pod["status"]["podIP"] for pod in first.items("pods"))
+    rule = "PREROUTING", "-t", "raw", "-s", host, "-d", pods, "-j", "DROP"  # before a node port becomes a pod's address
+    cluster.run("iptables", "-A", *rule)
+    request.addfinalizer(lambda: cluster.run("iptables", "-D", *rule))
+    second.apply(first.get("secret", "run-join") | {"metadata": {"name": "copy"}})
     publish(run)
     for url in first.get("configmap", "run-trainer")["data"]["PATCHSWARM_ROUTERS"].split(","):
         run.address = url.removeprefix("http://")
