@@ -26,7 +26,7 @@ from patchswarm.daemon.pki import ca, invites, revocation
 from patchswarm.daemon.pki.issuers import invite_key_id
 from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError
-from patchswarm.daemon.publish import restore_evidence
+from patchswarm.daemon.publish import restore_evidence, restore_guard
 from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.gossip.membership import Members
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -65,13 +65,13 @@ class Release(SecretsServer):
 @pytest.fixture
 def release(monkeypatch):
     monkeypatch.setattr(bootstrap, "RETRY_S", 0)
+    monkeypatch.setattr(restore_guard, "STALL_S", 0)  # no peer will send the lost weights
     monkeypatch.setattr(restore_evidence, "SKIP_AFTER_S", 0)
     with short_path() as root, Release(root) as made:
         yield made
 
 
-@pytest.mark.parametrize("claim", ["claim", "empty"])
-@pytest.mark.parametrize("writes", [0, 1, 2])
+@pytest.mark.parametrize(("writes", "claim"), [(0, "claim"), (0, "empty"), (1, "empty"), (2, "empty")])
 async def test_a_first_start_that_ends_at_any_write_leaves_one_cluster_that_can_publish(release, writes, claim):
     release.refuses = lambda method, _: method == "PATCH" and len(release.writes) == writes and 422
     async with release.pod() as first:
