@@ -58,10 +58,10 @@ def with_attempt(name: str, attempt: str) -> str:
 
 
 def job_and_attempt() -> str:
-    """Return this process's job, with its Ray job as the attempt. Without a name, it is "" outside `as_trainer`."""
+    """Return this process's job, or "" outside `as_trainer` if it has no name. In a pod, its Ray job is the attempt."""
     name, ray = job_name() or _FALLBACK.get(), sys.modules.get("ray")
     with contextlib.suppress(AttributeError):  # an older Ray, or Ray Client
-        if name and ray and ray.is_initialized():
+        if name and ray and pod_attempt() and ray.is_initialized():  # elsewhere, Ray jobs may take turns under one name
             context = ray.get_runtime_context()  # job IDs start again in each session
             return with_attempt(name, f"ray:{_quoted(context.get_session_name())}/{context.get_job_id()}")
     return name

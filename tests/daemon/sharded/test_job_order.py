@@ -73,4 +73,6 @@ def test_an_older_daemon_sees_one_job_inside_and_outside_ray(monkeypatch):
     assert job_header() == {"Patchswarm-Job": "run"}
     context = Mock(get_session_name=lambda: "session", get_job_id=lambda: "01")
     monkeypatch.setitem(sys.modules, "ray", Mock(get_runtime_context=lambda: context))
+    assert job_header() == {"Patchswarm-Job": "run"}
+    monkeypatch.setenv("PATCHSWARM_POD", "uid")
     assert job_header() == {"Patchswarm-Job": "run", "Patchswarm-Job-Attempt": "ray:session/01"}

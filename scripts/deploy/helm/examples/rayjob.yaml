@@ -45,6 +45,8 @@ spec:
                   valueFrom: {secretKeyRef: {name: run-publish, key: token}} # EDIT: RELEASE-publish
                 - name: PATCHSWARM_JOB # a new Ray cluster supersedes all earlier ones
                   valueFrom: {fieldRef: {fieldPath: "metadata.labels['ray.io/cluster']"}}
+                - name: PATCHSWARM_POD # a new Ray job supersedes the earlier ones of this cluster
+                  valueFrom: {fieldRef: {fieldPath: metadata.uid}}
                 - {name: HOME, value: /scratch}
                 - {name: USER, value: trainer} # torch needs a name, and the image may have none for this user
               startupProbe: # Ray starts only once patchswarm's head is up
