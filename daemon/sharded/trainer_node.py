@@ -332,9 +332,10 @@ class TrainerNode:
         slots = replica.slots.slots()
         if not slots or replica.building_lock.locked():
             return
-        if any(slot.manifest == self._gossip.head_digest(replica.stream) for slot in slots):
+        manifests = [slot.manifest for slot in slots]
+        if self._gossip.head_digest(replica.stream) in manifests:
             return
-        if Holdings.of(self._driver.swarm, replica.stream).needs_copies_on(self._driver.node):
+        if Holdings.of(self._driver.swarm, replica.stream).needs_copies(self._driver.node, manifests):
             return
         async with replica.exclusive():
             while await self._make_way(replica.stream):

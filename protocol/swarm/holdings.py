@@ -5,7 +5,7 @@ Another node counts only while it runs. One that is offline may have been wiped,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -141,10 +141,10 @@ class Holdings:
         left = (self.without({node}).newest_order() for node in recipe.places - {MIRROR})
         return min(left, key=lambda order: order or (-1, -1), default=self.order_of(recipe))
 
-    def needs_copies_on(self, place: bytes) -> bool:
-        """Return whether the newest possible version would be lost if a place kept only its patches."""
-        rest = replace(self, places={**self.places, place: replace(self.places[place], versions=())})
-        return rest.newest_order() != self.newest_order()
+    def needs_copies(self, place: bytes, manifests: Collection[bytes]) -> bool:
+        """Return whether a newer version can be made with these copies, which a seeding node does not advertise."""
+        more = replace(self, places={**self.places, place: replace(self.places[place], versions=manifests)})
+        return more.newest_order() != self.newest_order()
 
     def order_of(self, recipe: Recipe | None) -> Order | None:
         """Return the version that a recipe makes."""

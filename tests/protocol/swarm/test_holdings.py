@@ -34,8 +34,8 @@ def test_an_outdated_copy_is_needed_while_nothing_else_leads_to_the_latest_versi
     snapshot, step = (gossip.patches_to("qwen", each.digest)[0].attempt for each in (first, second))
 
     def is_needed(patches, elsewhere=()):
-        places = {head.node: Holding([first.digest], patches), host.node: Holding(elsewhere)}
-        return Holdings(gossip, "qwen", places).needs_copies_on(head.node)
+        places = {head.node: Holding((), patches), host.node: Holding(elsewhere)}
+        return Holdings(gossip, "qwen", places).needs_copies(head.node, [first.digest])
 
     assert is_needed({step})
     assert not is_needed({snapshot, step})
