@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -41,19 +40,6 @@ _GLANCE_S: Final = 1.5  # an enrollment has 10 s in all
 _TRIES: Final = 8
 _MAX_CLAIMS: Final = 4 * MAX_STREAMS  # beyond this, those of deleted streams are dropped
 _NONE: Final = (0, -1)
-_SIGNED_KEY: Final = "signed before a restore"
-
-
-def signed_before(catalog: Catalog) -> dict[str, tuple[int, int]]:
-    """Return each stream's last (epoch, version) known only from a mirror or a reservation. Raises StorageError."""
-    stored = catalog.get(_SIGNED_KEY)
-    return msgspec.msgpack.decode(stored, type=dict[str, tuple[int, int]]) if stored else {}
-
-
-def store_signed_before(catalog: Catalog, versions: dict[str, tuple[int, int]]) -> None:
-    """Replace `signed_before` durably. Raises StorageError."""
-    if versions != signed_before(catalog):
-        catalog.put(_SIGNED_KEY, msgspec.msgpack.encode(versions))
 
 
 class Fence:
@@ -63,16 +49,12 @@ class Fence:
         self.config = config
         self.open_store: Callable[[str], Store]
         """Set by the mirror's service. Raises BucketError."""
-        self.signed_before: dict[str, tuple[int, int]] = signed_before(catalog)
+        self.signed_before: dict[str, tuple[int, int]] = {}
         """By stream, the last (epoch, version) that another process may have signed, even if nobody has it."""
         self.signed_here: dict[str, tuple[int, int]] = {}
         """The same for this process."""
         self.knows_all = False
         """Whether `signed_before` covers all that the earlier homes of this head have signed, or ever will."""
-        self.reserve: Callable[[str, tuple[int, int]], Awaitable[None]] | None = None
-        """Set by a head that reserves blocks of numbers beside its backup. Raises UnreachableError."""
-        self.reserved_before: dict[str, tuple[int, int]] | None = None
-        """On such a head after a restore, the ends of those blocks for all streams that have versions."""
         self._identity, self._term, self._gossip, self._catalog = identity, term, gossip, catalog
         self._process = secrets.token_bytes(16)
         self._object: HeadObject | None = None
@@ -151,9 +133,6 @@ class Fence:
         """Get the sole right to sign a version. This process may claim it again. Raises as `confirm` does."""
         self._term.require()
         self.signed_here[stream] = max((epoch, version), self.signed_here.get(stream, _NONE))
-        if self.reserve is not None:
-            await self.reserve(stream, (epoch, version))
-            self._term.require()
         if not self.is_on:
             self._term.store(is_new=False)
             return

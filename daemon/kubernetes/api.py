@@ -27,10 +27,9 @@ class MissingSecretError(UnreachableError):
 
 
 class Metadata(msgspec.Struct, frozen=True, rename="camel"):
-    """The identity of an object. One that is deleted and made again has another `uid`."""
+    """The name of an object, and the version on which a write is conditional."""
 
     name: str
-    uid: str
     resource_version: str
 
 

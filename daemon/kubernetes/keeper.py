@@ -1,8 +1,7 @@
 """Keep the head's backup and tokens in the Secrets while its daemon runs.
 
 A token goes into the home, then into the backup, and only then into its own Secret. Each write is conditional on the
-read that showed this home to be the latest. Without a fenced mirror, the backup's stamp also reserves version numbers
-in blocks, so that a restored head can go on above them when no peer can tell it the last one.
+read that showed this home to be the latest.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable
 from secrets import token_urlsafe
 from typing import Any, Final
 
@@ -18,13 +16,12 @@ import msgspec
 import structlog
 from prometheus_client import Gauge
 
-from ...protocol.gossip.window import Order
 from ...protocol.wire.enrollment import decode_token
 from ..admin import backup
 from ..admin.inventory import StateInventory
 from ..config.home import Home
 from ..config.schema import Config
-from ..errors import DaemonError, HomeError, UnreachableError
+from ..errors import DaemonError, HomeError
 from ..net.driver import SwarmDriver
 from ..net.node_record import GRANTS, VOUCHES
 from ..pki.issuers import invite_key_id
@@ -39,12 +36,9 @@ _log: Final = structlog.get_logger(__name__)
 POLL_S: Final = 2.0
 AUDIT_S: Final = 20.0
 """How often the Secrets are read while nothing changes in the home."""
-RESERVED: Final = 200
-"""The numbers in a block. It is renewed when half are left, and the rest last through an outage of the API server."""
 _WAIT_S: Final = 8.0
-_MAX_BYTES: Final = backup.SECRET_BYTES - (16 << 10)  # the rest is for the stamp
+_MAX_BYTES: Final = backup.SECRET_BYTES - 1024  # the rest is for the stamp
 _REST: Final = 10  # while many hosts join, backups take at most a tenth of a core
-_NONE: Final = (0, -1)
 
 
 class _OutdatedError(HomeError):
@@ -52,26 +46,19 @@ class _OutdatedError(HomeError):
 
 
 class Keeper:
-    """Make it before the node can publish. `owns` selects the streams that this head signs. `run` is its task."""
+    """Saves the head's state in the chart's Secrets. `run` is its task."""
 
     def __init__(
-        self,
-        home: Home,
-        settings: Settings,
-        config: Config,
-        driver: SwarmDriver,
-        hosts: FleetService,
-        owns: Callable[[str], bool],
+        self, home: Home, settings: Settings, config: Config, driver: SwarmDriver, hosts: FleetService
     ) -> None:
         self._home, self._secrets, self._settings, self._config = home, settings.secrets, settings, config
-        self._driver, self._gossip, self._hosts, self._owns = driver, driver.swarm.gossip, hosts, owns
+        self._driver, self._gossip, self._hosts = driver, driver.swarm.gossip, hosts
         self._state = State.load(home)
         self._lock = asyncio.Lock()
         self._saved: object = None
         self._written: Secret | None = None
         self._audit_s, self._backup_s = -math.inf, 0.0
         self._problem = ""
-        driver.fence.reserve = self._reserve
         self.gauge = Gauge("patchswarm_secrets_failing", "Whether the backup or tokens are unsaved", registry=None)
         self.gauge.set_function(lambda: bool(self._problem))
 
@@ -184,76 +171,23 @@ class Keeper:
         gossip, state = self._gossip, self._state
         records = gossip.members.revoked, dict(gossip.streams), dict(gossip.deleted), len(gossip.nodes)
         texts = state.join_token, state.publish_token, state.group_token
-        return records, texts, self._to_reserve(), self._driver.term.stored.term, await asyncio.to_thread(stored)
+        return records, texts, self._driver.term.stored.term, await asyncio.to_thread(stored)
 
     async def _save(self, secret: Secret) -> None:
-        stamp, is_unconfirmed = Stamp.of(secret), bool(self._driver.swarm.unconfirmed())
-        if is_unconfirmed:  # it can only pass on the promise of the earlier homes
-            await self._store(reserved=stamp.reserved)
-        reserved = self._to_reserve()
         if (summary := await self._summary()) == self._saved and secret == self._written:
             return
-        values = await self._next_stamp(secret, reserved)
+        await self._store(serial=max(Stamp.of(secret).serial, self._state.serial) + 1, pod=self._settings.pod)
         await self._driver.persist()
-        values[BACKUP] = data = await asyncio.to_thread(self._backup)
+        data = await asyncio.to_thread(self._backup)
         if len(data) > _MAX_BYTES:
             raise HomeError(f"{len(data)} bytes are too many for a Secret", remedy="use 'patchswarm backup' meanwhile")
-        self._written = await self._secrets.write(secret, values)
-        await self._store(reserved=reserved)
-        self._saved, self._driver.fence.reserved_before = summary, reserved if is_unconfirmed else None
+        stamp = Stamp(self._driver.term.stored.term, self._state.serial)
+        self._written = await self._secrets.write(secret, {BACKUP: data, STAMP: msgspec.json.encode(stamp)})
+        self._saved = summary
         _log.info("saved the head's backup", into=secret.metadata.name, size_bytes=len(data))
-
-    async def _next_stamp(self, secret: Secret, reserved: dict[str, Order] | None) -> dict[str, bytes]:
-        await self._store(serial=max(Stamp.of(secret).serial, self._state.serial) + 1, pod=self._settings.pod)
-        if self._state.reserved is None and reserved is not None:  # the write may succeed without an answer
-            await self._store(reserved={})
-        stamp = Stamp(self._driver.term.stored.term, self._state.serial, secret.metadata.uid, reserved)
-        return {STAMP: msgspec.json.encode(stamp)}
 
     def _backup(self) -> bytes:
         began_s = time.thread_time()
         data = backup.create(self._home, small=True)
         self._backup_s = time.thread_time() - began_s
         return data
-
-    # -- version numbers ------------------------------------------------------------------------------------
-
-    def _to_reserve(self) -> dict[str, Order] | None:
-        fence, gossip = self._driver.fence, self._gossip
-        if self._driver.swarm.unconfirmed():
-            return self._state.reserved
-        if fence.is_on:
-            return None
-        reserved = dict(self._state.reserved or {})
-        for stream in filter(self._owns, gossip.streams):
-            known = (latest.epoch, latest.version) if (latest := gossip.head_header(stream)) else _NONE
-            epoch, version = max(known, fence.signed_before.get(stream, _NONE), fence.signed_here.get(stream, _NONE))
-            if version >= 0 and (epoch, version + RESERVED // 2) > reserved.get(stream, _NONE):
-                reserved[stream] = epoch, version + RESERVED
-        return {stream: order for stream, order in reserved.items() if order[0] > gossip.deleted.get(stream, -1)}
-
-    async def _reserve(self, stream: str, order: Order) -> None:
-        """Return once no stamp promises that this number is unused. Raises UnreachableError."""
-
-        def is_free() -> bool:
-            if (reserved := self._state.reserved) is None:
-                return self._driver.fence.is_on  # otherwise, the first promise may be on its way
-            return order <= reserved.get(stream, _NONE)
-
-        try:
-            if not is_free():
-                await within(_WAIT_S, self.sync(audit=True))
-            if not is_free():  # a backup that is too large, or any other fault in saving, must not stop the run
-                async with asyncio.timeout(_WAIT_S), self._lock:
-                    await self._require_latest(secret := await self._read("head"))
-                    reserved = self._to_reserve()
-                    await self._secrets.write(secret, await self._next_stamp(secret, reserved))
-                    await self._store(reserved=reserved)
-            if is_free():
-                return
-            cause = "this head does not sign that stream now"
-        except MissingSecretError:
-            return  # its promise is gone too
-        except (DaemonError, TimeoutError) as error:
-            cause = str(error) or "the API server is slow"
-        raise UnreachableError(f"cannot reserve version {order[1]} of {stream}: {cause}", remedy="")

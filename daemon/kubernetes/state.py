@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from ...protocol.gossip.window import Order
 from ...protocol.ids import digest
 from ...protocol.wire.enrollment import Token, TokenError, decode_token
 from ..admin import backup
@@ -51,8 +50,6 @@ class State(msgspec.Struct, frozen=True):
     """The last pod in which this home was saved."""
     serial: int = 0
     """At least that of each stamp that this home has written."""
-    reserved: dict[str, Order] | None = {}
-    """What the last stamp is known to say."""
 
     @classmethod
     def load(cls, home: Home) -> State:
@@ -76,18 +73,14 @@ class Stamp(msgspec.Struct, frozen=True):
 
     term: int = 0
     serial: int = 0
-    uid: str = ""
-    reserved: dict[str, Order] | None = None
-    """By stream, an (epoch, version) above which no home of this head has signed. None makes no such promise."""
 
     @classmethod
     def of(cls, secret: Secret) -> Stamp:
-        """Return a Secret's stamp. In a copy of the Secret, which may be old, it promises nothing."""
+        """Return a Secret's stamp."""
         try:
-            found = msgspec.json.decode(secret.data.get(STAMP, b""), type=cls)
+            return msgspec.json.decode(secret.data.get(STAMP, b""), type=cls)
         except msgspec.DecodeError:
             return cls()
-        return found if found.uid == secret.metadata.uid else cls(found.term, found.serial)
 
 
 def archive_in(secret: Secret) -> backup.Archive:

@@ -22,6 +22,7 @@ from ..publish.context import PublishContext, signed
 _SALTS: Final = 256
 _MOST_SALTS: Final = 256 * _SALTS
 _WRITTEN_KEY: Final = "mirrored streams"
+_SIGNED_KEY: Final = "signed before a restore"
 
 
 def current_record(context: PublishContext, key: Ed25519PrivateKey, stream: str, url: str) -> MirrorRecord:
@@ -78,3 +79,15 @@ def written_records(catalog: Catalog) -> dict[str, MirrorRecord]:
 def store_written(catalog: Catalog, records: dict[str, MirrorRecord]) -> None:
     """Replace `written_records` durably. Raises StorageError."""
     catalog.put(_WRITTEN_KEY, msgspec.msgpack.encode(records))
+
+
+def signed_before(catalog: Catalog) -> dict[str, tuple[int, int]]:
+    """Return each stream's last (epoch, version) that this home has learned only from a mirror. Raises StorageError."""
+    stored = catalog.get(_SIGNED_KEY)
+    return msgspec.msgpack.decode(stored, type=dict[str, tuple[int, int]]) if stored else {}
+
+
+def store_signed_before(catalog: Catalog, versions: dict[str, tuple[int, int]]) -> None:
+    """Replace `signed_before` durably. Raises StorageError."""
+    if versions != signed_before(catalog):
+        catalog.put(_SIGNED_KEY, msgspec.msgpack.encode(versions))

@@ -28,7 +28,7 @@ from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..runtime.threads import cancellable
 from .head_address import keep_addresses
-from .record import current_record, inherited_url, written_records
+from .record import current_record, inherited_url, signed_before, written_records
 from .state.pins import PinMirror
 from .state.writer import StateWriter, connect_barrier
 
@@ -69,6 +69,7 @@ class MirrorService:
         self._unusable: dict[str, str] = {}  # by URL
         self._swarm.downloader.mirror_fallback.unread = self._unread
         context.driver.fence.open_store = _open_store
+        context.driver.signed_before |= signed_before(context.catalog)
         self.pins = pins
         connect_barrier(context.driver, lambda: key is not None and is_writable(self.config.url))
 

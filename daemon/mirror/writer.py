@@ -23,13 +23,12 @@ from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import MirrorRecord, Route
 from ...protocol.wire.mirror_index import chunk_path, list_path
 from ...storage.errors import StorageError
-from ..fence.claims import store_signed_before
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..runtime.threads import finish
 from . import audit
 from .bucket import Bucket, BucketError
-from .record import current_record, store_written, written_records
+from .record import current_record, store_signed_before, store_written, written_records
 from .recovery import RecoveryObjects
 from .relay import MirrorRelay
 from .snapshot import upload_snapshot

@@ -242,7 +242,7 @@ class Node:
         metrics.add(DurabilityCollector(self.driver.swarm, self.publisher.owns))
         self.keeper: Keeper | None = None
         if chart is not None:
-            self.keeper = Keeper(Home(chunks.parent), chart, config, self.driver, hosts, self.publisher.owns)
+            self.keeper = Keeper(Home(chunks.parent), chart, config, self.driver, hosts)
             metrics.add(self.keeper.gauge)
         self._witness = TimelineRecorder(self.driver, lives)
         self.service = NodeService(

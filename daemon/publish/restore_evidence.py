@@ -3,7 +3,7 @@
 Every member holds the headers of all streams, so the evidence covers them all. A fenced mirror is proof, unless a peer
 shows that it is out of date. Without one, the head relies on a *survivor*, which is a daemon that has run ever since it
 was connected to the lost head. Failing that, it relies on an unfenced mirror, or on having heard from every known node.
-Either way, it first gives the absent nodes the time to dial in. As a last resort, it skips all reserved numbers.
+Either way, it first gives the absent nodes the time to dial in.
 """
 
 from __future__ import annotations
@@ -21,16 +21,12 @@ from ...protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecor
 from ...storage.errors import StorageError
 from ..config.home import RESTORED, write_private
 from ..errors import HomeError
-from ..fence.claims import store_signed_before
 from ..net.driver import SwarmDriver
 from ..pki.ca import NODE_VALIDITY
 from ..runtime.threads import finish
 from . import restore_guard
 
 _log: Final = structlog.get_logger(__name__)
-
-SKIP_AFTER_S: Final = 60.0
-"""Skipping numbers is put off until a survivor has had the time to dial in, even past a DNS cache."""
 
 _CONFIRMED: Final = b"confirmed\n"
 _POLL_S: Final = 0.2
@@ -69,9 +65,7 @@ class RestoreEvidence:
             return
         while self._unconfirmed():
             await asyncio.sleep(_POLL_S)
-            missing = self._missing()
-            skipped = self._reserved() if missing else {}
-            self._reason = missing if skipped is None else await self._confirm(skipped)
+            self._reason = self._missing() or await self._confirm()
             self._swarm.dialer.needs_seeds = not self._has_survivor  # new nodes must not stand in for the backup's
         _log.info("this restored head signs from now on", forced=bool(self._reason))
         if not (self._reason or self._driver.locator):  # any later term is a successor's now, whatever the clocks say
@@ -81,14 +75,8 @@ class RestoreEvidence:
         while self._driver.fence.knows_all and self._check_claims():  # noqa: ASYNC110
             await asyncio.sleep(_LATE_POLL_S)
 
-    async def _confirm(self, skipped: dict[str, tuple[int, int]]) -> str:
+    async def _confirm(self) -> str:
         try:
-            if skipped:
-                signed = self._driver.signed_before
-                signed |= {stream: max(order, signed.get(stream, order)) for stream, order in skipped.items()}
-                await finish(asyncio.to_thread(store_signed_before, self._driver.catalog, dict(signed)))
-                for stream, (_, version) in skipped.items():
-                    _log.warning("skipping the numbers that the lost head had reserved", stream=stream, last=version)
             await self._driver.persist()
             if self._marker.exists():
                 await finish(asyncio.to_thread(write_private, self._marker, _CONFIRMED))
@@ -123,16 +111,6 @@ class RestoreEvidence:
             return f"its peers have restarted and may lag, and {self._unknown()} of the backup's nodes may be missing"
         names = ", ".join(f"{short(node)} at {each.site}" for node, each in sorted(absent.items())[:_NAMED])
         return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more ({names})"
-
-    def _reserved(self) -> dict[str, tuple[int, int]] | None:
-        """Return the last numbers that the earlier homes had reserved, once it is time to go on above them."""
-        reserved, streams = self._driver.fence.reserved_before, list(filter(self._is_own, self._gossip.streams))
-        if reserved is None or time.monotonic() < self._started_s + SKIP_AFTER_S:
-            return None
-        latest = filter(None, map(self._gossip.head_header, streams))
-        is_outdated = any((each.epoch, each.version) > reserved.get(each.stream, (0, -1)) for each in latest)
-        is_learning = any(map(self._swarm.is_receiving_history, streams))
-        return None if is_outdated or is_learning or self._inherit_fence() else reserved
 
     def _is_own(self, stream: str) -> bool:
         record, key = self._gossip.streams.get(stream), self._driver.identity.publisher_key

@@ -17,16 +17,16 @@ from support.secrets_server import SecretsServer
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config import schema
-from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.home import RESTORED, Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.errors import BadInputError, HomeError, UnreachableError
+from patchswarm.daemon.errors import BadInputError, HomeError
 from patchswarm.daemon.kubernetes import bootstrap, keeper, tokens
 from patchswarm.daemon.kubernetes.state import BACKUP, Settings, Stamp, archive_in, token_in
 from patchswarm.daemon.pki import ca, invites, revocation
 from patchswarm.daemon.pki.issuers import invite_key_id
 from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError
-from patchswarm.daemon.publish import restore_evidence, restore_guard
+from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.gossip.membership import Members
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -66,7 +66,6 @@ class Release(SecretsServer):
 def release(monkeypatch):
     monkeypatch.setattr(bootstrap, "RETRY_S", 0)
     monkeypatch.setattr(restore_guard, "STALL_S", 0)  # no peer will send the lost weights
-    monkeypatch.setattr(restore_evidence, "SKIP_AFTER_S", 0)
     with short_path() as root, Release(root) as made:
         yield made
 
@@ -84,6 +83,8 @@ async def test_a_first_start_that_ends_at_any_write_leaves_one_cluster_that_can_
         for token in map(release.token, ("join", "publish")):
             assert token.issuer == head.driver.node
             assert f"invites/{token.invite.hex()}.json" in release.saved()
+        assert bool(head.driver.swarm.unconfirmed()) == (writes > 0)
+        (head.home.root / RESTORED).unlink(missing_ok=True)  # as `publisher confirm` does
         assert await release.publish(head) == 1
 
 
@@ -150,7 +151,7 @@ async def test_changed_values_reach_the_home_and_the_tokens(release):
         assert witness in head.node.service.hosts.vouches().witnesses
         assert head.config.keeps_replica("t")
         assert await release.publish(head) == 1
-        assert Stamp.of(release.secrets["head"]).reserved is None, "the fence counts instead"
+        assert head.driver.fence.is_on
     async with release.pod() as head:
         assert (release["join"], head.config.mirror.url) == (first, "")
         assert witness not in head.node.service.hosts.vouches().witnesses
@@ -188,32 +189,14 @@ async def test_no_second_cluster_is_made_or_saved(release):
     assert not (release.root / "empty").exists()
 
 
-async def test_a_head_signs_only_reserved_numbers_and_its_successor_skips_them(release):
-    last = 1 + keeper.RESERVED
+async def test_a_head_publishes_without_the_api_server_and_its_successor_waits_for_evidence(release):
+    async with release.pod():
+        release.refuses = lambda *_: 503
     async with release.pod() as head:
-        await release.publish(head)
-    release.refuses = lambda *_: 503
-    async with release.pod() as head:
-        assert await release.publish(head, version=last) == last
-        with pytest.raises(UnreachableError, match=r"cannot reserve .* 503"):
-            await release.publish(head)
+        assert await release.publish(head) == 1
     release.refuses = lambda *_: None
     async with release.pod("empty") as head:
-        await until(lambda: not head.driver.swarm.unconfirmed())
-    async with release.pod("empty") as head:
-        assert await release.publish(head) == last + 1
-
-
-async def test_a_copy_of_the_secret_is_no_evidence(release):
-    async with release.pod() as head:
-        early = release["head"]
-        await release.publish(head)
-    del release.secrets["head"]
-    release.put("head", early)
-    for claim in "second", "third":
-        async with release.pod(claim) as head:
-            await until(lambda: "reached no node" in head.driver.swarm.unconfirmed())
-            assert head.node._evidence._reserved() is None
+        await until(lambda: "reached no node" in head.driver.swarm.unconfirmed())
 
 
 async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(release):
@@ -236,7 +219,7 @@ async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(re
         usable = invites.usable(head.home.invites, now_s=time.time())
         assert set(usable) == {release.token("join").invite, release.token("publish").invite}
         assert (await head.committed("s", 1)).version == 1
-        assert await release.publish(head) > keeper.RESERVED
+        assert head.driver.swarm.unconfirmed(), "the other home may have signed more"
 
 
 async def test_a_claim_from_an_old_snapshot_is_brought_up_to_date(release):
@@ -246,7 +229,8 @@ async def test_a_claim_from_an_old_snapshot_is_brought_up_to_date(release):
     async with release.pod() as head:
         await release.publish(head)
     async with release.pod("snapshot") as head:
-        assert await release.publish(head) > 1
+        assert head.driver.swarm.gossip.head_header("s").version == 1
+        assert head.driver.swarm.unconfirmed()
 
 
 async def test_a_head_that_stops_outdates_its_snapshots_and_fills_blanked_secrets(release):
@@ -261,17 +245,14 @@ async def test_a_head_that_stops_outdates_its_snapshots_and_fills_blanked_secret
 
 
 @pytest.mark.parametrize("fault", [(keeper, "_MAX_BYTES", 1), (tokens, "renewed", Mock(side_effect=ValueError))])
-async def test_a_head_that_cannot_save_still_reserves_and_publishes(release, monkeypatch, fault):
+async def test_a_head_that_cannot_save_still_publishes(release, monkeypatch, fault):
     async with release.pod() as head:
         before = release["head"][BACKUP]
         monkeypatch.setattr(*fault)
         assert await release.publish(head, version=1000) == 1000
+        await head.node.keeper.sync(audit=True)
         assert head.node.keeper.problems()
     assert release["head"][BACKUP] == before
-    monkeypatch.undo()
-    monkeypatch.setattr(restore_evidence, "SKIP_AFTER_S", 0)
-    async with release.pod("empty") as head:
-        assert await release.publish(head) == 1001 + keeper.RESERVED
 
 
 async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_invites(release, monkeypatch):

@@ -17,9 +17,9 @@ from kubelab import images
 from kubelab.cluster import KUBECONFIG
 from kubernetes import pod_client
 from kubernetes.pod_client import STREAM, Answer
+from support.chart import CHART
 
 ROOT = Path(__file__).parents[2]
-CHART, EXAMPLES = ROOT / "scripts/deploy/helm/patchswarm", ROOT / "scripts/deploy/helm/examples"
 SMALL_IMAGE, STAND_IN_IMAGE, VLLM_IMAGE = images.DAEMON, images.LAB, images.VLLM
 SMALL_REQUESTS = {
     part: {"resources": {"requests": {"cpu": "50m", "memory": "64Mi"}}} for part in ("head", "routers", "hosts")

@@ -64,11 +64,11 @@ def test_without_a_mirror_a_run_outlasts_its_trainers_its_hosts_and_the_heads_cl
     release.upgrade(NO_HOSTS)
     until(lambda: not namespace.items("pods", "app.kubernetes.io/component=serve"), "the host to stop")
     tokens = secret(namespace, "run-join")
-    release.uninstall()  # so no daemon can tell the next head the last number
-    namespace.kubectl("delete", "pvc", "home-run-head-0")
-    release = namespace.install("run", NO_HOSTS)
-    second = train(namespace, "second", 2)
-    assert second["version"] > first["version"] + 100
+    namespace.kubectl("delete", "pvc/home-run-head-0", "--wait=false")
+    namespace.kubectl("delete", "pod/run-head-0")
+    second = train(namespace, "second", 2)  # only the router can tell the new head the last number
+    assert "restored the head" in namespace.logs("run-head")
+    assert second["version"] == first["version"] + 2
     release.upgrade({"hosts": {"replicas": 1}})
     assert release.ask(second["version"]).text == second["digest"]
     assert secret(namespace, "run-join") == tokens
@@ -117,7 +117,7 @@ def test_a_run_goes_on_while_its_head_gets_a_mirror_gives_up_its_claim_and_retur
         assert answer.text == made[0]["digest"]
 
     namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "store"}, "stringData": store})
-    release = namespace.install("run", {"mirror": {"secret": "store"}, "routers": {"env": store}}, wait=False)
+    release = namespace.install("run", {"mirror": {"secret": "store"}}, wait=False)
     start_trainer(namespace, "trainer", 10_000, pause_s=8, secrets=["store"])
     goes_on()
     traffic = release.traffic(pause_s=2)

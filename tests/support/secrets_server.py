@@ -35,8 +35,7 @@ class SecretsServer(HTTPServer):
         return self.secrets[suffix].data
 
     def put(self, suffix, data):
-        uid = self.secrets[suffix].metadata.uid if suffix in self.secrets else next(self._numbers)
-        self.secrets[suffix] = Secret(Metadata(f"run-{suffix}", uid, next(self._numbers)), data)
+        self.secrets[suffix] = Secret(Metadata(f"run-{suffix}", next(self._numbers)), data)
 
 
 class _Handler(BaseHTTPRequestHandler):

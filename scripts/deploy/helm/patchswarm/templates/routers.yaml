@@ -31,6 +31,7 @@ spec:
   template:
     metadata: {{- include "patchswarm.podMetadata" (list . "route" $routers) | nindent 6 }}
     spec:
+      serviceAccountName: {{ include "patchswarm.name" . }}-serve # for a role that reads the mirror
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add .Values.graceSeconds 40 }}
       {{- include "patchswarm.pod" (list . "route" $routers list) | nindent 6 }}
