@@ -203,6 +203,7 @@ async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(re
     async def replace_it():
         async with release.pod(pod="old") as old:
             await release.publish(old)
+            await old.node.keeper.sync()
             async with release.pod("other") as new:
                 invites.withdraw(new.home.invites, withdrawn := release.token("join").invite.hex())
             assert release.token("join").invite.hex() != withdrawn, "a head saves once more when it stops"

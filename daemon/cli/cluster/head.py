@@ -36,7 +36,8 @@ from .. import options, sections
     help="Address that peers dial; repeatable.",
 )
 @options.home
-def head(*, home: Home, prefix: str, **given: Any) -> None:
+@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+def head(*, home: Home, prefix: str, as_json: bool, **given: Any) -> None:
     """Run the head in a pod of the Helm chart.
 
     It creates or restores the home, applies these options to it, and runs the daemon. That keeps its backup, a join
@@ -52,7 +53,7 @@ def head(*, home: Home, prefix: str, **given: Any) -> None:
     from ...telemetry import logs
 
     settings = Settings(secrets=Secrets.in_pod(prefix), **given)
-    logs.configure("info", "auto")
+    logs.configure("info", "json" if as_json else "auto")
     asyncio.run(prepare(home, settings))
     with ungrouped():
-        run(home, chart=settings)
+        run(home, log_format="json" if as_json else None, chart=settings)

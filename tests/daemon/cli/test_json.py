@@ -77,7 +77,7 @@ LIVE = {
     "leave": "--yes",
 }
 """Commands that run against real daemons, in this order."""
-LONG_RUNNING = {"check", "compile", "route", "serve", "train"}
+LONG_RUNNING = {"check", "compile", "head", "route", "serve", "train"}
 THROUGH_A_ROUTER = {"hold", "release"}
 """tests/daemon/route/test_holds.py reads their JSON."""
 SILENT = {"daemon", "gateway"}
