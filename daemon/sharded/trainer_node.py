@@ -309,7 +309,7 @@ class TrainerNode:
             elif baseline.is_abandoned:  # the next job may run elsewhere, and read this share
                 await finish(asyncio.to_thread(baseline.rewind, baseline.committed.attempt))
             if stream in self._driver.swarm.downloader.planner.seeding:
-                await self._drop_old_slots(self._replica(stream), is_head=latest.parts[0].node == self._driver.node)
+                await self._drop_old_slots(self._replica(stream))
 
     def _is_deleted(self, stream: str) -> bool:
         """Return whether the share belongs to a deleted stream, of whose name there may be a new one."""
@@ -327,7 +327,7 @@ class TrainerNode:
             return False
         return len(latest.parts) == 1 and self._baselines[stream].pending.parent != current.manifest
 
-    async def _drop_old_slots(self, replica: Replica, *, is_head: bool) -> None:
+    async def _drop_old_slots(self, replica: Replica) -> None:
         """Free outdated whole copies. A leased one stays, and so does the head's while a version depends on it."""
         slots = replica.slots.slots()
         if not slots or replica.building_lock.locked():
@@ -335,6 +335,7 @@ class TrainerNode:
         manifests = [slot.manifest for slot in slots]
         if self._gossip.head_digest(replica.stream) in manifests:
             return
+        is_head = self._driver.identity.publisher_key is not None
         if is_head and Holdings.of(self._driver.swarm, replica.stream).needs_copies(self._driver.node, manifests):
             return
         async with replica.exclusive():

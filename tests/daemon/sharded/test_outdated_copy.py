@@ -24,6 +24,7 @@ async def test_the_copy_is_freed_only_if_patches_can_replace_it(has_chunks):
 
     replica = MagicMock(stream="qwen", building_lock=asyncio.Lock())
     replica.slots.slots.return_value = [Mock(manifest=first.digest)]
-    node = Mock(_driver=head, _gossip=head.swarm.gossip, _make_way=AsyncMock(return_value=False))
-    await TrainerNode._drop_old_slots(node, replica, is_head=True)
+    driver = Mock(swarm=head.swarm, node=head.node)
+    node = Mock(_driver=driver, _gossip=head.swarm.gossip, _make_way=AsyncMock(return_value=False))
+    await TrainerNode._drop_old_slots(node, replica)
     assert replica.slots.inventory.drop.called == has_chunks
