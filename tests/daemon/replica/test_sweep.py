@@ -142,4 +142,5 @@ async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
                     host.store.remove(name)
                 host.driver.forget_chunks(step.attempt)
         await until(lambda: not host.store.has(step.parts[0].index.chunks[0][0]), 5)
-        assert [each.version for each in host.driver.view.complete(STREAM)] == [4, 5]
+        # A thread deletes the files, and the view follows only when it has finished.
+        await until(lambda: [each.version for each in host.driver.view.complete(STREAM)] == [4, 5], 5)
