@@ -25,7 +25,7 @@ from ..client.daemon_address import SOCKET_NAME
 from ..client.train_notes import noted
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
-from ..trainer.outage import TRANSIENT, outage_limit_s
+from ..trainer.outage import HEAD_S, TRANSIENT, outage_limit_s
 from ..trainer.transport.channel import Channel, NoChannelError
 from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
 from .daemon import DaemonSupervisor
@@ -34,8 +34,6 @@ from .processes import Processes
 
 _log: Final = structlog.get_logger(__name__)
 
-HEAD_S: Final = 60.0
-"""How long the head may take to answer, and the least that a job waits for it."""
 _UNUSED_S: Final = 7 * 86400.0
 _POLL_S: Final = 0.1
 _ASK_EVERY_S: Final = 1.0

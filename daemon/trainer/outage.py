@@ -37,6 +37,8 @@ T = TypeVar("T")
 RETRY_S: Final = "PATCHSWARM_RETRY_S"
 TRANSIENT: Final = (NotRunningError, ConnectionLostError, UnavailableError, PublishBusyError)
 PAUSE_S: Final = 0.5
+HEAD_S: Final = 60.0
+"""How long the head may take to answer, which is enough for it to restart."""
 _HOOK_RETRY_S: Final = 1800.0
 _REMIND_S: Final = 60.0
 _POLL_S: Final = 10.0

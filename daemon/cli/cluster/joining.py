@@ -22,12 +22,10 @@ from ...pki.identity import Identity
 from ...pki.issuers import invite_of
 from ...pki.known_peers import give_addresses, given_addresses
 from ...runtime.home_holder import ElsewhereError
-from ...trainer.outage import RETRY_S, outage_limit_s
+from ...trainer.outage import HEAD_S, RETRY_S, outage_limit_s
 
 _log: Final = structlog.get_logger(__name__)
 
-_HEAD_S: Final = 60.0
-"""Enough for a head to restart."""
 _TOKEN_ADDRESSES: Final = 4
 """A token names its head first. Its other issuers must not displace what --address has given."""
 _LOCKED_S: Final = 120.0
@@ -39,7 +37,7 @@ _MARGIN: Final = dt.timedelta(minutes=10)
 def head_limit_s(home: Home) -> float:
     """Return how long joining waits for the head. A first attempt on a new node may have a wrong address."""
     has_run = home.is_initialised() or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-    return max(outage_limit_s(), _HEAD_S) if has_run or os.environ.get(RETRY_S) else _HEAD_S
+    return max(outage_limit_s(), HEAD_S) if has_run or os.environ.get(RETRY_S) else HEAD_S
 
 
 def make_home(home: Home, enroll: Callable[[], object]) -> bool:
@@ -73,7 +71,7 @@ def refresh(
     give_addresses(home.keys, addresses)
     if own is None:
         return False
-    wait_s = 0.0 if not waits else head_limit_s(home) if is_expiring(home, dt.timedelta(0)) else _HEAD_S
+    wait_s = 0.0 if not waits else head_limit_s(home) if is_expiring(home, dt.timedelta(0)) else HEAD_S
     try:
         return _repeat(lambda: _rejoin(home, own), lambda: not is_expiring(home), wait_s, _LOCKED_S / 8)
     except (RefusedError, UnreachableError, InUseError):
@@ -89,7 +87,7 @@ def adopt_right(home: Home, token: Token) -> None:
         return invite_of(Identity.load(home).membership) == token.invite
 
     try:
-        _repeat(lambda: _rejoin(home, token), has_it, _HEAD_S, _LOCKED_S / 8)
+        _repeat(lambda: _rejoin(home, token), has_it, HEAD_S, _LOCKED_S / 8)
     except (RefusedError, UnreachableError, InUseError) as error:  # requests need no right
         _log.warning("control calls depend on the earlier token until the next start", reason=str(error))
 

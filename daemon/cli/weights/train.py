@@ -27,7 +27,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     example="patchswarm train -- torchrun --nproc-per-node 8 trainer.py",
     sections={
         "Common options": "--dir --linger --address",
-        "Network (only when joining)": "--site --listen --advertise --proxy --no-proxy --reconfigure",
+        "Network (when joining or reconfiguring)": "--site --listen --advertise --proxy --no-proxy --reconfigure",
     },
     context_settings={"allow_interspersed_args": False},
 )
