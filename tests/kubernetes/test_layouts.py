@@ -78,29 +78,47 @@ def test_hosts_of_a_second_cluster_serve_through_the_exposed_addresses(new_names
     assert set(ports[1:]) <= {int(each[2].split(":")[1], 16) for each in sockets if each[3] == "01"}
 
 
-def test_rendered_objects_run_without_helm_and_the_sidecars_serve_only_metrics(namespace):
+TOKENS = {
+    "open": {},
+    "variable": {"env": {"PATCHSWARM_GATEWAY_TOKEN": {"secretKeyRef": {"name": "gateway", "key": "token"}}}},
+    "file": {
+        "args": ["--token-file", "/gateway/token"],
+        "volumes": [{"name": "token", "secret": {"secretName": "gateway"}}],
+        "volumeMounts": [{"name": "token", "mountPath": "/gateway"}],
+    },
+}
+
+
+@pytest.mark.parametrize("hosts", TOKENS.values(), ids=TOKENS)
+def test_rendered_objects_run_without_helm_and_the_sidecars_serve_only_metrics(namespace, hosts):
+    namespace.kubectl("create", "secret", "generic", "gateway", '--from-literal=token= a "long" $token #100%\r\n')
     values = {"stream": STREAM, "image": STAND_IN_IMAGE, "modelSize": "10MB", "monitoring": {"enabled": True}}
-    values |= merged(SMALL_REQUESTS, {"hosts": {"replicas": 1}, "routers": {"replicas": 1}})
+    values |= merged(SMALL_REQUESTS, {"hosts": hosts | {"replicas": 1}, "routers": {"replicas": 1}})
     objects = yaml.safe_load_all(namespace.helm("template", "run", CHART, "-f", "-", input=json.dumps(values)))
     namespace.apply([each for each in objects if each and "coreos" not in each["apiVersion"]])
     run = Release(namespace, "run")
     run.wait()
     publish(run)
-    run.ask()
+    if not hosts:
+        run.ask()
 
-    def get(pod, path):
+    def get(pod, path, port=7343):
         address = namespace.get("pod", f"run-{pod}-0")["status"]["podIP"]
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}:7343{path}") as page:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{address}:{port}{path}") as page:
             return page.read().decode()
 
     assert "patchswarm_durable_version{" in get("head", "/metrics")
-    assert "patchswarm_lag_seconds{" in get("serve", "/metrics")
+    until(lambda: "patchswarm_lag_seconds{" in get("serve", "/metrics"), "the host's lag")
     assert "patchswarm_peers{" in get("route", "/metrics")
     assert "patchswarm_gateway_" in get("serve", "/patchswarm/metrics")
     assert "patchswarm_route_queued_requests{" in get("route", "/patchswarm/router/metrics")
-    with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
-        get("head", "/v1/streams")
-    refusal.value.close()
+    refused = [("403", "head", "/v1/streams"), ("403", "serve", "/v1/models")]
+    refused += [("401", "serve", "/patchswarm/metrics", 9000)] if hosts else []
+    for status, *request in refused:
+        with pytest.raises(urllib.error.HTTPError, match=status) as refusal:
+            get(*request)
+        refusal.value.close()
     namespace.kubectl("delete", "pods", "--all", "--timeout=2m")  # no sidecar sits out the grace period
 
 

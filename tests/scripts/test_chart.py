@@ -275,6 +275,21 @@ def test_a_second_cluster_gets_only_hosts_and_reaches_each_router():
         assert [(each["port"], each["targetPort"]) for each in service["ports"]] == [(port, DEFAULT_PORT)]
 
 
+@pytest.mark.parametrize(
+    ("hosts", "variable"),
+    [
+        ({"env": {"PATCHSWARM_GATEWAY_TOKEN": "/a=b"}}, "PATCHSWARM_GATEWAY_TOKEN"),
+        ({"env": {"PATCHSWARM_SERVE_TOKEN_FILE": "/a=b"}}, "PATCHSWARM_SERVE_TOKEN_FILE"),
+        ({"args": ["--token-file=/a=b", "--drain=5"]}, "PATCHSWARM_SERVE_TOKEN_FILE"),
+        ({"args": ["--drain", 5, "--token-file", "/a=b"]}, "PATCHSWARM_SERVE_TOKEN_FILE"),
+    ],
+)
+def test_a_gateways_token_reaches_the_sidecar_and_no_probe_needs_it(hosts, variable):
+    pod = templates(render(hosts=hosts, monitoring={"enabled": True}))["run-serve"]["spec"]
+    assert {"name": variable, "value": "/a=b"} in pod["initContainers"][0]["env"]
+    assert pod["containers"][0]["livenessProbe"]["tcpSocket"] == {"port": "gateway"}
+
+
 def test_keda_owns_the_replicas():
     assert "replicas" not in render(**LAYOUTS["everything"])["StatefulSet", "run-serve"]["spec"]
 

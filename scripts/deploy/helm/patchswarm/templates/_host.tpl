@@ -15,6 +15,10 @@
 {{- $tolerations = list (dict "key" $values.engine.gpuResource "operator" "Exists" "effect" "NoSchedule") }}
 {{- $_ := merge $hosts (dict "resources" (dict "limits" (dict $values.engine.gpuResource $gpus))) }}
 {{- end }}
+{{- $token := pick ($hosts.env | default dict) "PATCHSWARM_GATEWAY_TOKEN" "PATCHSWARM_SERVE_TOKEN_FILE" }}
+{{- range regexFindAll "(?m)^--token-file[=\n].*" (join "\n" $hosts.args) -1 }}
+{{- $_ := set $token "PATCHSWARM_SERVE_TOKEN_FILE" (substr (len "--token-file=") -1 .) }}
+{{- end }}
 {{- $env := dict "PATCHSWARM_JOIN_TOKEN" (dict "secretKeyRef" (dict "name" $secret "key" "token")) }}
 {{- if gt $pods 1 }}
 {{- $_ := set $env "PATCHSWARM_GROUP_SECRET" (dict "secretKeyRef" (dict "name" $secret "key" "group-token")) }}
@@ -28,7 +32,7 @@ spec:
   terminationGracePeriodSeconds: {{ add $values.graceSeconds 90 }} # 30 s for serve, and time to unmap a large model
   {{- include "patchswarm.pod" (list $root "serve" $hosts $tolerations) | nindent 2 }}
   {{- include "patchswarm.podSecurity" true | nindent 2 }}
-  {{- include "patchswarm.metrics" (list $root $hosts) | nindent 2 }}
+  {{- include "patchswarm.metrics" (list $root $hosts $token) | nindent 2 }}
   containers:
     - name: serve
       {{- include "patchswarm.container" (list $root $hosts) | nindent 6 }}
@@ -82,7 +86,7 @@ spec:
       # depends on them, and no probe limits how long the weights and the engine take.
       startupProbe: {tcpSocket: {port: gateway}, periodSeconds: 3, failureThreshold: 800}
       livenessProbe:
-        {{- if or $rank (hasKey ($hosts.env | default dict) "PATCHSWARM_GATEWAY_TOKEN") (contains "--token-file" (join " " $hosts.args)) }}
+        {{- if or $rank $token }}
         tcpSocket: {port: gateway} # only /health is open
         {{- else }}
         httpGet: {path: /patchswarm/metrics, port: gateway}

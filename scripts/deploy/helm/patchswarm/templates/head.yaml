@@ -91,7 +91,7 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 30
             failureThreshold: 10 # a head on a busy node is slow, but not dead
-      {{- include "patchswarm.metrics" (list $ $head) | nindent 6 }}
+      {{- include "patchswarm.metrics" (list $ $head dict) | nindent 6 }}
       volumes:
         {{- if $head.replaceable }}
         - {name: home, emptyDir: {}}

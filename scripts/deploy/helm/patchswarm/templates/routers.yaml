@@ -36,7 +36,7 @@ spec:
       terminationGracePeriodSeconds: {{ add .Values.graceSeconds 40 }}
       {{- include "patchswarm.pod" (list . "route" $routers list) | nindent 6 }}
       {{- include "patchswarm.podSecurity" true | nindent 6 }}
-      {{- include "patchswarm.metrics" (list . $routers) | nindent 6 }}
+      {{- include "patchswarm.metrics" (list . $routers dict) | nindent 6 }}
       containers:
         - name: route
           {{- include "patchswarm.container" (list . $routers) | nindent 10 }}
