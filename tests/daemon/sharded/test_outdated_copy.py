@@ -9,8 +9,8 @@ from support.swarm_world import World
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
 
 
-@pytest.mark.parametrize("has_chunks", [True, False])
-async def test_the_copy_is_freed_only_if_patches_can_replace_it(has_chunks):
+@pytest.mark.parametrize(("has_chunks", "key"), [(True, b"key"), (False, b"key"), (False, None)])
+async def test_the_heads_copy_is_freed_only_if_patches_can_replace_it(has_chunks, key):
     world = World()
     head, host = world.fleet(a=1)
     first, second = (world.publish(head, chunks=1) for _ in range(2))
@@ -24,7 +24,7 @@ async def test_the_copy_is_freed_only_if_patches_can_replace_it(has_chunks):
 
     replica = MagicMock(stream="qwen", building_lock=asyncio.Lock())
     replica.slots.slots.return_value = [Mock(manifest=first.digest)]
-    driver = Mock(swarm=head.swarm, node=head.node)
+    driver = Mock(swarm=head.swarm, node=head.node, identity=Mock(publisher_key=key))
     node = Mock(_driver=driver, _gossip=head.swarm.gossip, _make_way=AsyncMock(return_value=False))
     await TrainerNode._drop_old_slots(node, replica)
-    assert replica.slots.inventory.drop.called == has_chunks
+    assert replica.slots.inventory.drop.called == (has_chunks or key is None)
