@@ -94,7 +94,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         publish_options: Keyword arguments of PatchswarmCallback. `every_steps` defaults to 1, and `dtype` to "auto".
         max_lag: Also accept this many versions before the last published one, but none from an earlier run.
-        hosts: Before each batch, wait until so many hosts serve an accepted version ("all", "90%", a count), or None.
+        hosts: Before each batch, wait until so many hosts serve an accepted version (see `wait_fleet`), or None.
         served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
@@ -117,7 +117,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         stream: Any = None,
         publish_options: Mapping[str, Any] | None = None,
         max_lag: int = 0,
-        hosts: int | str | None = "90%",
+        hosts: int | str | None = "most",
         served_model: str | None = None,
         token: str | None = None,
         ca_file: str | os.PathLike[str] | None = None,

@@ -169,7 +169,7 @@ class FleetRollout:
         endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
         callback: The PatchswarmCallback that publishes the trainer's model.
         max_lag: Also accept this many versions before the last published one, but none from an earlier run.
-        hosts: Before each batch, wait until so many hosts serve an accepted version ("all", "90%", a count), or None.
+        hosts: Before each batch, wait until so many hosts serve an accepted version (see `wait_fleet`), or None.
         model: The served model or adapter name. By default the engine uses its base model.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
@@ -186,7 +186,7 @@ class FleetRollout:
         callback: _Callback,
         *,
         max_lag: int = 0,
-        hosts: int | str | None = "90%",
+        hosts: int | str | None = "most",
         model: str | None = None,
         token: str | None = None,
         ca_file: str | os.PathLike[str] | None = None,

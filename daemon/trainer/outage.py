@@ -16,6 +16,7 @@ from ..client.client import Client
 from ..client.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
+    InvalidRequestError,
     LeaseGoneError,
     LocalError,
     NotRunningError,
@@ -232,7 +233,16 @@ class Patience:
         between_polls: Callable[[], None] = lambda: None,
     ) -> BarrierResult:
         """Do `Client.wait_fleet`. An outage does not count towards the timeout."""
-        poll = partial(self.client.wait_fleet, stream, hosts=hosts, until=until)
+
+        def poll(version: int | None, timeout_s: float | None) -> BarrierResult:
+            wait = partial(self.client.wait_fleet, stream, version, until=until, timeout_s=timeout_s)
+            try:
+                return wait(hosts=hosts)
+            except InvalidRequestError:
+                if hosts != "most":
+                    raise
+            return wait(hosts="90%")  # the nearest that a daemon of 0.4.0 or earlier knows
+
         if self.limit_s <= 0:
             return poll(version, timeout_s=timeout_s)
         if version is None:

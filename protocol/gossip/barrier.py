@@ -22,18 +22,24 @@ class Quorum:
 
     count: int = 1
     share: Fraction = Fraction(0)
+    spares_one: bool = False
+    """Whether the share leaves out one host that is out of service. In a small fleet it would round up to all hosts."""
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse "all", "90%" or "12". Raises ValueError."""
+        """Parse "all", "most", "90%" or "12". Raises ValueError."""
         word = text.strip().lower()
         if word == "all":
             return cls(share=Fraction(1))
+        if word == "most":
+            return cls(share=Fraction(9, 10), spares_one=True)
         if re.fullmatch(r"[0-9]{1,9}", word) and int(word):
             return cls(count=int(word))
         if (match := re.fullmatch(r"([0-9]{1,3}(\.[0-9]{1,20})?) *%", word)) and 0 < Fraction(match[1]) <= 100:
             return cls(share=Fraction(match[1]) / 100)
-        raise ValueError(f"{text[:40]!r} is not a number of hosts; use 'all', a share such as '90%', or a count from 1")
+        raise ValueError(
+            f"{text[:40]!r} is not a number of hosts; use 'all', 'most', a share such as '90%', or a count from 1"
+        )
 
     def of(self, hosts: int) -> int:
         """Return how many of `hosts` are required. Never 0, so an empty fleet cannot succeed."""
@@ -85,14 +91,19 @@ def tally(
     """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways."""
     reached: list[HostState] = []
     stragglers: list[HostState] = []
+    is_one_out = False
     for host in hosts:
         if counts(host, until):
             has = host.serving if until == "serving" else host.report.committed
-            is_there = host.source is not Source.PENDING and has is not None and has >= target
+            is_known = host.source is not Source.PENDING
+            is_there = is_known and has is not None and has >= target
+            is_one_out |= is_known and has is None
             if is_there and until == "serving":
                 is_there = all(each.reaches(host.node, one.url) for each in routers for one in host.report.gateways)
+                is_one_out |= not is_there
             (reached if is_there else stragglers).append(host)
-    return Tally(quorum.of(len(reached) + len(stragglers)), reached, stragglers)
+    total = len(reached) + len(stragglers)
+    return Tally(quorum.of(total - (quorum.spares_one and is_one_out)), reached, stragglers)
 
 
 def recheck_s(hosts: int) -> float:

@@ -37,7 +37,10 @@ async def fleet(monkeypatch):
         choice = {"token_ids": body["prompt"][::-1], "logprobs": {"token_logprobs": [-1.0] * len(body["prompt"])}}
         return web.json_response({"choices": [choice], "weight_version_start": 5, "weight_version_end": state.served})
 
-    publisher = SimpleNamespace(wait_fleet=lambda version, **_: state.waits.append(version), flush=lambda: state.latest)
+    def wait_fleet(version, hosts, **_):
+        state.waits.append((version, hosts))
+
+    publisher = SimpleNamespace(wait_fleet=wait_fleet, flush=lambda: state.latest)
     callback = SimpleNamespace(publisher=publisher)
     async with RawTestServer(complete) as server:
         state.rollout = lambda **options: FleetRollout(f"127.0.0.1:{server.port}/v1/", callback, **options)
@@ -71,7 +74,7 @@ async def test_lag_never_reaches_back_into_an_earlier_run(fleet):
     fleet.latest = 8
     with pytest.raises(RolloutError, match="outside 6 to 8"):
         await asyncio.to_thread(rollout, ["a"], TRAINER)
-    assert fleet.waits == [5, 5, 5, 6]
+    assert fleet.waits == [(version, "most") for version in (5, 5, 5, 6)]
 
 
 @pytest.mark.parametrize(

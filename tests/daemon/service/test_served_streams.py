@@ -111,6 +111,7 @@ async def test_a_list_keeps_its_streams_and_a_barrier_waits_only_for_their_engin
         await client.wait_fleet("qwen", hosts=2, until="committed")
         with pytest.raises(BarrierTimeoutError, match=r"1 of 2 .*no gateway"):
             await client.wait_fleet("qwen", timeout_s=0)
+        assert (await client.wait_fleet("qwen", hosts="most", timeout_s=0)).required == 1
         host.node.service.hosts.register("g", serving("llama"))
         assert (await client.wait_fleet("qwen")).total == (await client.wait_fleet("llama")).total == 1
 

@@ -20,7 +20,7 @@ def test_a_quorum_rounds_up_and_is_never_zero(text, hosts, required):
     assert Quorum.parse(text).of(hosts) == required
 
 
-@pytest.mark.parametrize("text", ["", "0", "0%", "101%", "-1", "0.9", "nan%", "most"])
+@pytest.mark.parametrize("text", ["", "0", "0%", "101%", "-1", "0.9", "nan%", "many"])
 def test_other_quorums_are_refused(text):
     with pytest.raises(ValueError, match="90%"):
         Quorum.parse(text)
@@ -43,6 +43,32 @@ def test_other_quorums_are_refused(text):
 def test_who_counts(hosts, committed, serving):
     assert tally(hosts, (2, 5), ALL, "committed").met == committed
     assert tally(hosts, (2, 5), ALL, "serving").met == serving
+
+
+@pytest.mark.parametrize(
+    ("serving", "others", "met"),
+    [
+        (1, [host()], True),
+        (1, [host(None)], True),
+        (1, [host((2, 4))], False),
+        (1, [host(source=Source.PENDING)], False),
+        (0, [host()], False),
+        (7, [host(), host()], False),
+        (7, [host(), host((2, 4))], False),
+        (9, [host((2, 4))], True),
+        (9, [host(), host((2, 4))], True),
+    ],
+)
+def test_most_spares_the_slowest_tenth_and_one_host_that_is_down(serving, others, met):
+    assert tally([host((2, 5))] * serving + others, (2, 5), Quorum.parse("most"), "serving").met == met
+
+
+def test_most_spares_a_host_that_the_router_cannot_reach():
+    near, far = host((2, 5)), host((2, 5))
+    far.node = b"far"
+    routers = [RouterState(b"router", "", None, frozenset([gateway_id(near.node, "")[:4]]))]
+    assert tally([near, far], (2, 5), Quorum.parse("most"), "serving", routers).met
+    assert not tally([near, far], (2, 5), Quorum.parse("90%"), "serving", routers).met
 
 
 @pytest.mark.parametrize(("reached", "met"), [(["a", ""], True), (["a", "b"], False), (["", ""], False)])
