@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from typing import Final, TypeVar
 
 from ..client.client import Client
@@ -238,10 +238,11 @@ class Patience:
             wait = partial(self.client.wait_fleet, stream, version, until=until, timeout_s=timeout_s)
             try:
                 return wait(hosts=hosts)
-            except InvalidRequestError:
-                if hosts != "most":
+            except InvalidRequestError as error:
+                if hosts != "most" or "not a number of hosts" not in str(error):
                     raise
-            return wait(hosts="90%")  # the nearest that a daemon of 0.4.0 or earlier knows
+            _warn_of_old_quorum()
+            return wait(hosts="90%")
 
         if self.limit_s <= 0:
             return poll(version, timeout_s=timeout_s)
@@ -258,6 +259,11 @@ class Patience:
     @property
     def _address(self) -> str:
         return str(self.client._address)  # noqa: SLF001
+
+
+@cache
+def _warn_of_old_quorum() -> None:
+    _log.warning("waiting for 90% of the hosts, because the daemon is too old for hosts='most'; upgrade it")
 
 
 def _polls(timeout_s: float | None) -> Iterator[float]:

@@ -97,7 +97,7 @@ def tally(
             has = host.serving if until == "serving" else host.report.committed
             is_known = host.source is not Source.PENDING
             is_there = is_known and has is not None and has >= target
-            is_one_out |= is_known and has is None
+            is_one_out |= until == "serving" and is_known and has is None
             if is_there and until == "serving":
                 is_there = all(each.reaches(host.node, one.url) for each in routers for one in host.report.gateways)
                 is_one_out |= not is_there

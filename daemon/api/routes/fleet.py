@@ -32,7 +32,7 @@ from ..router import MAX_VERSION, Call, Endpoint, Nothing
 
 
 class BarrierQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query of GET …/barrier. `hosts` is "all", a percentage or a count; `version` defaults to the latest."""
+    """Query of GET …/barrier. `hosts` is "all", "most", a percentage or a count; `version` defaults to the latest."""
 
     version: Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)] | None = None
     hosts: str = "all"

@@ -84,7 +84,12 @@ def _state(host: FleetHost) -> str:
 @click.command()
 @options.stream
 @click.option("--version", type=click.IntRange(min=0), metavar="N", help="This version or later.  [default: latest]")
-@click.option("--hosts", default="all", metavar="all|most|N%|COUNT", help="How many of the online rollout hosts.")
+@click.option(
+    "--hosts",
+    default="all",
+    metavar="all|most|N%|COUNT",
+    help="How many of the online rollout hosts; most is 90% without one host that is down.",
+)
 @click.option(
     "--until",
     type=click.Choice(["committed", "serving"], case_sensitive=False),

@@ -63,10 +63,17 @@ def test_most_spares_the_slowest_tenth_and_one_host_that_is_down(serving, others
     assert tally([host((2, 5))] * serving + others, (2, 5), Quorum.parse("most"), "serving").met == met
 
 
+def test_most_waits_for_a_first_download_to_be_committed():
+    new = host()
+    new.report = StreamReport("s", Role.ROLLOUT)
+    assert not tally([host(), new], (2, 5), Quorum.parse("most"), "committed").met
+
+
 def test_most_spares_a_host_that_the_router_cannot_reach():
-    near, far = host((2, 5)), host((2, 5))
+    near, far = host(), host()
+    near.report = far.report = StreamReport("s", Role.ROLLOUT, (2, 5), (GatewayReport("a", (2, 5)),))
     far.node = b"far"
-    routers = [RouterState(b"router", "", None, frozenset([gateway_id(near.node, "")[:4]]))]
+    routers = [RouterState(b"router", "", None, frozenset([gateway_id(near.node, "a")[:4]]))]
     assert tally([near, far], (2, 5), Quorum.parse("most"), "serving", routers).met
     assert not tally([near, far], (2, 5), Quorum.parse("90%"), "serving", routers).met
 
