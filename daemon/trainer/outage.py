@@ -239,7 +239,7 @@ class Patience:
             try:
                 return wait(hosts=hosts)
             except InvalidRequestError as error:
-                if hosts != "most" or "not a number of hosts" not in str(error):
+                if str(hosts).strip().lower() != "most" or "not a number of hosts" not in str(error):
                     raise
             _warn_of_old_quorum()
             return wait(hosts="90%")

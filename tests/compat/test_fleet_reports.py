@@ -71,7 +71,7 @@ def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, r
             fleet.nodes[stream].client.register_gateway("g", Registration(streams=served, ttl_s=600))
         client.wait_fleet("qwen", hosts=2, until="committed")
         assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
-        assert Patience(client).wait_fleet("qwen", 1, "most", "serving", 60).reached == 1
+        assert Patience(client).wait_fleet("qwen", 1, "Most", "serving", 60).reached == 1
         assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]
 
         downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})

@@ -88,7 +88,7 @@ def _state(host: FleetHost) -> str:
     "--hosts",
     default="all",
     metavar="all|most|N%|COUNT",
-    help="How many of the online rollout hosts; most is 90% without one host that is down.",
+    help="How many of the online rollout hosts; most is 90%, and for serving leaves out one host that is down.",
 )
 @click.option(
     "--until",
