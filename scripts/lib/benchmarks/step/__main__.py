@@ -5,18 +5,21 @@ run on loopback, and a reader follows the host by deltas. All their CPU time cou
 are in RAM.
 
 rows:
-  step      the host until the reader has its delta, the host in all, and the head
-  on_read   the host in all with verify = "on_read"
-  gil       the slope of the time under the GIL, from a quarter of the size to the size
-  threads   the wall time on two threads over that on one
-  rates     step and on_read with 0.05% and 1% changed
-  catch-up  a host that missed 10 steps, at half the size
-  sharded   step and on_read for a stream that two trainer nodes publish
-  disk      a host with its slots on disk that rebuilds on demand, and one that rebuilds at each step
-  terabyte  a host and one of eight ranks, with real steps of a synthetic model of 1 TB
-  project   the time until an engine serves 1 TB, from terabyte and from sharded at the size and at a quarter of it
-  large     a model of --large-gib from end to end, with real bytes
-  against   step with 1% changed, for this checkout and the one that --against names
+  step         the host until the reader has its delta, the host in all, and the head
+  on_read      the host in all with verify = "on_read"
+  gil          the slope of the time under the GIL, from a quarter of the size to the size
+  threads      the wall time on two threads over that on one
+  rates        step and on_read with 0.05% and 1% changed
+  catch-up     a host that missed 10 steps, at half the size
+  sharded      step and on_read for a stream that two trainer nodes publish
+  disk         a host with its slots on disk that rebuilds on demand, and one that rebuilds at each step
+  one-machine  several ranks that publish through one daemon
+  background   a background publish from one process
+  join         a host that joins from a snapshot while steps arrive
+  terabyte     a host and one of eight ranks, with real steps of a synthetic model of 1 TB
+  project      the time until an engine serves 1 TB, from terabyte and from sharded at two sizes
+  large        a model of --large-gib from end to end, with real bytes
+  against      step with 1% changed, for this checkout and the one that --against names
 """
 
 from __future__ import annotations
@@ -27,8 +30,9 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -45,6 +49,8 @@ from .model import TENSOR_BYTES
 from .projection import Projection, host_stages
 from .terabyte import measurement
 
+CASES = ("one-machine", "background", "join")
+"""Rows with a module of their own, which has `run`, `TARGETS` and perhaps `RATIOS`, the targets under `--against`."""
 ROWS = (
     "step",
     "on_read",
@@ -54,6 +60,7 @@ ROWS = (
     "catch-up",
     "sharded",
     "disk",
+    *CASES,
     "terabyte",
     "project",
     "large",
@@ -167,6 +174,20 @@ class Report:
             if on_demand:
                 cause = "the long chain" if figures["long chain"] else "a lease, because --cycle-steps was reached"
                 print(f"  the cycle had {figures['cycle steps']:.0f} steps, and its rebuild was for {cause}")
+
+    def case(self, row: str, size_bytes: int, other: tuple[str, ...] | None) -> None:
+        """Run one of `CASES`, and again with another checkout if one is given."""
+        module = import_module(f".{row.replace('-', '_')}", __package__)
+        setup = replace(self._setup, size_bytes=size_bytes)
+        print(f"{row}: {size_bytes / GIB:g} GiB", flush=True)
+        figures = self.document[row] = module.run(setup, self._side_steps)
+        theirs: Figures = {}
+        if other:
+            theirs = self.document[f"{row}, against"] = module.run(replace(setup, python=other), self._side_steps)
+        for name, (limit, unit) in module.TARGETS.items():
+            self._line(f"{row}: {name}", figures[name], limit, unit, f"against {theirs[name]:.3f}" if theirs else "")
+        for name, limit in getattr(module, "RATIOS", {}).items() if theirs else ():
+            self._line(f"{row}: {name}, over the other checkout", figures[name] / theirs[name], limit, "x")
 
     def terabyte(self, layers: int) -> None:
         """Run a host and a rank with steps of a synthetic model."""
@@ -313,7 +334,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
     parser.add_argument("--disk", type=Path, default=Setup.disk, help="a folder on a disk (default: %(default)s)")
-    parser.add_argument("--disk-mib", type=int, default=1024, help="size of the row disk's model (default: 1024)")
+    parser.add_argument("--disk-mib", type=int, default=1024, help="model size from disk to join (default: 1024)")
     parser.add_argument("--cycle-steps", type=int, default=1024, help="most steps of the row disk (default: 1024)")
     parser.add_argument("--layers", type=int, default=365, help="layers of the row terabyte (default: 365, for 1 TB)")
     parser.add_argument("--large-gib", type=float, default=0, help="size of the row large's model")
@@ -331,14 +352,18 @@ def parse() -> argparse.Namespace:
         (arguments.no_gil, {"gil", "project"}, "cannot run with --no-gil"),
         (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "project"}, "needs --size-mib 64 or more"),
         (not arguments.against, {"against"}, "needs --against"),
-        (not find_spec("torch"), {"sharded", "disk", "terabyte", "project"}, "needs torch"),
+        (not find_spec("torch"), {"sharded", "disk", "terabyte", "project", *CASES}, "needs torch"),
         (not arguments.large_gib, {"large"}, "needs --large-gib"),
-        (not _is_disk(arguments.disk), {"disk", "terabyte", "project", "large"}, "needs --disk, a folder on a disk"),
+        (
+            not _is_disk(arguments.disk),
+            {"disk", "terabyte", "project", "large", *CASES},
+            "needs --disk, a folder on a disk",
+        ),
     ):
         if applies and asked & unusable:
             parser.error(f"the row {min(asked & unusable)} {reason}")
         rows = rows - unusable if applies else rows
-    arguments.only = rows | {"against"} if arguments.against else rows
+    arguments.only = rows | {"against"} if arguments.against and not rows & {*CASES, "project"} else rows
     return arguments
 
 
@@ -354,10 +379,9 @@ def main() -> int:
     setup = replace(setup, disk=arguments.disk)
     print(f"BF16, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
     report = Report(setup, arguments.steps, rows)
-    with termination_as_exit():
-        if "against" in rows:
-            with other_build(arguments.against) as build:
-                report.against(arguments.against, build)
+    with termination_as_exit(), other_build(arguments.against) if arguments.against else nullcontext() as build:
+        if build and "against" in rows:
+            report.against(arguments.against, build)
         if rows & {"step", "on_read", "gil", "threads"}:
             report.ordinary()
         if "rates" in rows:
@@ -366,6 +390,8 @@ def main() -> int:
             report.catch_up()
         if "disk" in rows:
             report.disk(arguments.disk_mib << 20, arguments.cycle_steps)
+        for row in (row for row in CASES if row in rows):
+            report.case(row, arguments.disk_mib << 20, build)
         if "large" in rows:
             report.large(int(arguments.large_gib * GIB))
         if rows & {"terabyte", "project"}:
