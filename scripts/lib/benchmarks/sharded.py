@@ -8,6 +8,8 @@ not use these groups, so their time is shown separately.
 
 Traffic between trainer nodes is all bytes on the loopback interface, headers included, less the payload of the
 connections that stay inside a node or lead to the rollout host. So this needs a network namespace of its own.
+
+The case `columns` compares the ranks' CPU for the same BF16 matrices when they are split by columns and by rows.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from targets import Target, close
 from patchswarm import Publisher, Shard
 
 from .step.footprint import files_in
+from .step.ranks import PRELOAD as SLIM_PRELOAD
 
 STREAM = "bench"
 MIB = 1 << 20
@@ -49,6 +52,10 @@ LEARNING_RATE = 1e-7
 WARM_UP_STEPS = 2
 RANKS_PER_NODE = {"fsdp2": 1, "megatron": 2}
 MODES = ("blocking", "async", "fp8")
+CASES = ("nodes", "columns")
+COLUMN_JOBS = ((1, 2), (1, 8), (2, 2))
+"""The nodes and all ranks of each job of the case `columns`. Those of one node have a target."""
+MATRIX = 4096, 8192
 
 
 @dataclass(frozen=True)
@@ -128,6 +135,23 @@ def build(job: Any, trainer: str, base: Path) -> None:
     }
 
 
+def split(job: Any, axis: int, mib: int) -> None:
+    """Make a rank's part of matrices that are all split along one axis."""
+    import torch
+
+    rows = mib * MIB // (2 * MATRIX[1])
+    shape = min(rows, MATRIX[0]), MATRIX[1]
+    own, offsets = list(shape), [0, 0]
+    own[axis] //= job.world
+    offsets[axis] = job.rank * own[axis]
+    job.publisher = Publisher(STREAM)
+    job.model = job.shards = {
+        f"w{number}": [Shard(torch.empty(own, dtype=torch.bfloat16), shape, offsets)]
+        for number in range(rows // shape[0])
+    }
+    step(job, 0)
+
+
 def step(job: Any, number: int) -> None:
     """Update one period of FP32 masters, and repeat it through every tensor from a place that the name decides."""
     import torch
@@ -147,7 +171,7 @@ def step(job: Any, number: int) -> None:
 def publish(job: Any, mode: str) -> tuple[Any, float, float, float]:
     """Return the result of a publish, and the CPU seconds of the calling thread, the rank and its training groups."""
     call = job.publisher.publish_model_async if mode == "async" else job.publisher.publish_model
-    if job.publisher.last is None:
+    if not hasattr(job, "pollers"):
         job.pollers = []
         for each in Path("/proc/self/task").iterdir():
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # another thread has just ended
@@ -263,6 +287,37 @@ def measure(trainer: str, count: int, base: Path, options: argparse.Namespace) -
                 )
 
 
+def rank_cpu_by_axis(count: int, world: int, options: argparse.Namespace) -> list[float]:
+    """Return the median CPU seconds per GiB of all ranks together, for row shards and for column shards.
+
+    The weights stay the same, because a rank's work does not depend on them.
+    """
+    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as root, LocalFleet(Path(root)) as fleet:
+        nodes = [fleet.add_head("trainers"), *(fleet.add(f"trainer{n}", "trainers") for n in range(1, count))]
+        costs = []
+        with RankPool([nodes[rank * count // world].home for rank in range(world)], SLIM_PRELOAD) as ranks:
+            for axis in (0, 1):
+                ranks.run(split, axis, options.mib)
+                steps = [ranks.run(publish, "blocking") for _ in range(WARM_UP_STEPS + options.steps)]
+                cpu_s = np.median([sum(rank[2] for rank in each) for each in steps[WARM_UP_STEPS:]])
+                costs.append(float(cpu_s * 1024 * MIB / steps[0][0][0].full_bytes))
+                if axis and count == 1 and any(each[0][0].changed_elements for each in steps):
+                    raise RuntimeError("row shards and column shards gave different tensors")
+    return costs
+
+
+def compare_axes(options: argparse.Namespace) -> tuple[dict[str, Any], list[Target]]:
+    """Run and print the case `columns`."""
+    figures, targets = {}, []
+    for count, world in COLUMN_JOBS:
+        name, (rows, columns) = f"{world} ranks on {count} node(s)", rank_cpu_by_axis(count, world, options)
+        print(f"{name}: rows {rows:.3f}, columns {columns:.3f} CPU s per GiB, {columns / rows:.2f}x", flush=True)
+        figures[name] = {"rows_cpu_s_per_gib": rows, "columns_cpu_s_per_gib": columns}
+        if count == 1:
+            targets.append(Target(f"{name}: CPU of columns over rows", columns / rows, 2, unit="x"))
+    return figures, targets
+
+
 def show(name: str, run: Run) -> None:
     """Print one run."""
     print(
@@ -286,20 +341,10 @@ def targets_of(name: str, one: Run, four: Run, *, with_storage: bool) -> Iterato
         yield Target(f"{name}: largest node's storage", max(four.storage_bytes) / one.storage_bytes[0], 0.35, unit="x")
 
 
-def main() -> int:
-    """Run every configuration and return the exit code."""
-    parser = argparse.ArgumentParser(prog="bench_sharded", description=__doc__)
-    parser.add_argument("--trainers", nargs="+", choices=list(RANKS_PER_NODE), default=list(RANKS_PER_NODE))
-    parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
-    parser.add_argument("--mib", type=int, default=512, help="approximate size of the model in BF16")
-    parser.add_argument("--steps", type=int, default=6, help="measured steps of each mode")
-    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="needs room for 8 times the model")  # noqa: S108
-    parser.add_argument("--json", type=Path, metavar="FILE")
-    options = parser.parse_args()
-    if options.steps < 1:
-        parser.error("--steps must be at least 1")
+def compare_nodes(options: argparse.Namespace) -> tuple[dict[str, Any], list[Target]]:
+    """Run and print the case `nodes`."""
     runs: dict[str, dict[str, Run]] = {}
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as base:
+    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as base:
         write_base(Path(base), options.mib)
         for trainer in options.trainers:
             for key, count in (("one", 1), ("four", 4)):
@@ -311,8 +356,30 @@ def main() -> int:
         for name, pair in runs.items()
         for target in targets_of(name, **pair, with_storage=name.endswith(options.modes[0]))
     ]
+    return {name: {key: asdict(run) for key, run in pair.items()} for name, pair in runs.items()}, targets
+
+
+def main() -> int:
+    """Run every configuration and return the exit code."""
+    parser = argparse.ArgumentParser(prog="bench_sharded", description=__doc__)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--trainers", nargs="+", choices=list(RANKS_PER_NODE), default=list(RANKS_PER_NODE))
+    parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
+    parser.add_argument("--mib", type=int, default=512, help="approximate size of the model in BF16")
+    parser.add_argument("--steps", type=int, default=6, help="measured steps of each mode")
+    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="needs room for 8 times the model")  # noqa: S108
+    parser.add_argument("--json", type=Path, metavar="FILE")
+    options = parser.parse_args()
+    if options.steps < 1:
+        parser.error("--steps must be at least 1")
+    figures: dict[str, Any] = {}
+    targets: list[Target] = []
+    with termination_as_exit():
+        for case, compare in zip(CASES, (compare_nodes, compare_axes), strict=True):
+            if case in options.cases:
+                found, held = compare(options)
+                figures, targets = figures | found, targets + held
     print(*targets, sep="\n")
-    figures = {name: {key: asdict(run) for key, run in pair.items()} for name, pair in runs.items()}
     return close(figures, targets, options.json)
 
 
