@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import mmap
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,7 +22,9 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from ...protocol.wire.layout import Layout
 from ...storage.checkpoint.lost_tensors import counted, lost_data
+from ...storage.files import Files
 from ...storage.limits import naming_limits
 from ..client.client import Client
 from ..client.engine_settings import Declaration, EngineSettings
@@ -35,20 +38,13 @@ from .calls import calls_of
 from .declarer import Declarer
 from .errors import BadTensorError, LayoutChangedError, StagingError
 from .export.model_export import ModelExporter, unwrap
-from .export.precision import (
-    HALVES,
-    choose_cast,
-    is_auto,
-    main_dtype,
-    master_warnings,
-    may_widen,
-    other_halves,
-    served_layout,
-)
+from .export.precision import HALVES, choose_cast, is_auto, main_dtype, master_warnings, may_widen, other_halves
 from .export.side_files import CONFIG, narrowed_config
 from .file_filter import DEFAULT_EXCLUDES, is_delta, side_files_in
 from .fingerprint import fingerprint
-from .layout_check import Known, Last, check_layout, known_of, last_layout
+from .host_copy import HostCopy, has_room
+from .layout_check import Known, Last, check_layout, is_same_layout, known_of, last_layout
+from .memo import Memo
 from .metrics import TrainerMetrics
 from .outage import TRANSIENT, Patience
 from .retry import Attempts
@@ -57,8 +53,9 @@ from .scale_rule import Found, Rule, check_power_of_two
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
 from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied
-from .tensors.shard_writer import SHARD_BYTES, Writer, Written
+from .tensors.shard_writer import DISK, SHARD_BYTES, Writer, Written, write_small
 from .transport.channel import Channel, NoChannelError
+from .transport.copied import CopiedCheckpoint
 from .transport.direct import DirectCheckpoint
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -122,6 +119,16 @@ class _Staged(Prepared):
     specs: Mapping[str, Spec] = field(kw_only=True)
 
 
+_Send = Callable[[Path, _Request, int | None], PublishResult]
+
+
+class _Mappings(dict[tuple[int, int], mmap.mmap]):
+    """The daemon's buffers, which stay mapped between publishes. They do not travel with a pickled Publisher."""
+
+    def __reduce__(self) -> tuple[type[_Mappings], tuple[()]]:
+        return _Mappings, ()
+
+
 def _timed(method: _Method) -> _Method:
     """Count a method's calls as time that the trainer spends publishing."""
 
@@ -141,7 +148,8 @@ class Publisher:
         client: The local daemon. By default it is found through the environment.
         staging: A directory with room for one version, which this process can write and the daemon can read.
             The default is $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`. Blocking publishes of a
-            model or a mapping use shared memory instead.
+            model or a mapping use shared memory instead. Unless a directory is named, background publishes of
+            tensors use RAM while it has room.
         side_files: The base checkpoint. Its configuration and tokenizer go into every version made from tensors, and
             its weights define `dtype="auto"`.
         shard_bytes: The most tensor bytes in one safetensors file.
@@ -169,6 +177,9 @@ class Publisher:
         self.stream = stream
         self.last: PublishResult | None = None
         self._root = Path(staging) if staging is not None else None
+        self._names_staging = staging is not None
+        self._copy = HostCopy()
+        self._copied_layouts: dict[str, Layout | None] = {}  # of the last background publish, by manifest
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
         self._patience = Patience(client or Client(), retry_s)
@@ -176,6 +187,9 @@ class Publisher:
         self._metrics = TrainerMetrics(self._declarer.fleet)
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
+        self._checked: Memo[None] = Memo()
+        self._warned: Memo[tuple[list[str], list[str]]] = Memo()
+        self._mappings = _Mappings()
         self._last: Last | None = None
         self._pending: Future[int] | None = None
         self._sharded: ShardedPublisher | None = None
@@ -340,7 +354,7 @@ class Publisher:
         quantize_like: _Name | None = None,
         fp8_power_of_two: bool = False,
     ) -> Future[int]:
-        """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
+        """Copy `source` to RAM or to staging, then publish it on a thread. Return a future of the version's number.
 
         The source may change as soon as this returns. Only one publish runs at a time: the next call, like `flush`,
         waits for this one and raises its error. See `publish` for the arguments.
@@ -350,9 +364,8 @@ class Publisher:
         request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
             snapshot = self._saved(Path(source), request, exclude, keep, quantize_like).prepared(copy=True)
-        else:
-            snapshot = self._stage(self._plan(source, request, keep, quantize_like), request)
-        return self._start(self._take(snapshot, request), label)
+            return self._start(self._take(snapshot, request), label)
+        return self._start(self._take_copy(self._plan(source, request, keep, quantize_like), request), label)
 
     @naming_limits()
     @_timed
@@ -397,7 +410,7 @@ class Publisher:
         self.flush()
         request = replace(request, latest=self._known())
         export = plan(request.latest, self._scale_rule(quantize_like))
-        return self._start(self._take(self._stage(export, request), request), label)
+        return self._start(self._take_copy(export, request), label)
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -516,7 +529,7 @@ class Publisher:
 
         def publish(version: int | None) -> PublishResult:
             try:
-                channel = Channel(self.client.socket, self.stream, None)
+                channel = self._connect()
             except NoChannelError:
                 with self._stage(export, request) as staged:
                     return self._send_once(staged.path, request, version)
@@ -600,7 +613,7 @@ class Publisher:
             return self._take(self._stage(export, replace(request, latest=latest), gathers), request)()
 
         def stage_alone(export: Export, latest: Known | None) -> Callable[[], PublishResult]:
-            return self._take(self._stage(export, replace(request, latest=latest)), request)
+            return self._take_copy(export, replace(request, latest=latest))
 
         if self._pending is not None:
             wait([self._pending])  # it talks to the other ranks until it is done
@@ -656,6 +669,50 @@ class Publisher:
 
         return publish
 
+    def _may_copy_to_ram(self) -> bool:
+        return not (self._names_staging or os.environ.get(staging.ENVIRONMENT) or self.client.socket is None)
+
+    def _take_copy(self, source: Export | _Pairs, request: _Request) -> Callable[[], PublishResult]:
+        """Do `_take` for tensors that are published in the background, in RAM if possible."""
+        if not self._may_copy_to_ram():
+            return self._take(self._stage(source, request), request)
+        copy = self._copy = self._copy if self._copy.owner == os.getpid() else HostCopy()
+        size_bytes = sum(each.size_bytes for each in source.specs.values()) if isinstance(source, Export) else None
+        previous = self._copied_layouts.get(self.last.manifest) if self.last else None
+        with copy.lock, contextlib.ExitStack() as stack:
+            folder = stack.enter_context(contextlib.ExitStack())
+            stack.callback(copy.discard)  # before the folder goes, which a spill would bring back
+            with copy.filling(size_bytes):
+                staged = folder.enter_context(self._stage(source, request, files=copy))
+            checkpoint = CopiedCheckpoint(copy, staged.path, previous, allow_incomplete=request.allow_incomplete)
+            kept = stack.pop_all()
+
+        def publish() -> PublishResult:
+            with kept:
+                result = self._send_staged(staged, request, partial(self._send_copy, checkpoint))
+            self._copied_layouts = {result.manifest: checkpoint.layout}
+            return result
+
+        return publish
+
+    def _send_copy(
+        self, checkpoint: CopiedCheckpoint, directory: Path, request: _Request, version: int | None
+    ) -> PublishResult:
+        with self._copy.lock:
+            try:
+                if self._copy.is_in_ram:
+                    with self._connect() as channel:
+                        if result := checkpoint.publish(channel, request.label, version, self._declarer.encoded):
+                            return result
+            except NoChannelError:
+                self.client.node()  # raises in an outage, which is no reason to write the model
+            with staging.reporting(directory):
+                self._copy.spill()
+        return self._send_once(directory, request, version)
+
+    def _connect(self) -> Channel:
+        return Channel(self.client.socket, self.stream, None, self._mappings)
+
     def _start(self, publish: Callable[[], PublishResult], label: str) -> Future[int]:
         measure = self._metrics.recorder()
 
@@ -671,14 +728,14 @@ class Publisher:
         executor.shutdown(wait=False)
         return self._pending
 
-    def _send_staged(self, staged: Prepared, request: _Request) -> PublishResult:
-        result = self._send(staged.path, request)
+    def _send_staged(self, staged: Prepared, request: _Request, once: _Send | None = None) -> PublishResult:
+        result = self._send(staged.path, request, once)
         if isinstance(staged, _Staged):
             self._last = Last(result.manifest, known_of(staged.specs))
         return staged.finish(result)
 
-    def _send(self, directory: Path, request: _Request) -> PublishResult:
-        publish = partial(self._send_once, directory, request)
+    def _send(self, directory: Path, request: _Request, once: _Send | None = None) -> PublishResult:
+        publish = partial(once or self._send_once, directory, request)
         return Attempts(self._patience, self.stream, self.last).publish(request.label, publish, base=request.base)
 
     @as_trainer()
@@ -719,7 +776,11 @@ class Publisher:
 
     @contextlib.contextmanager
     def _stage(
-        self, source: Export | _Pairs, request: _Request, gathers: Iterable[tuple[str, Any]] | None = None
+        self,
+        source: Export | _Pairs,
+        request: _Request,
+        gathers: Iterable[tuple[str, Any]] | None = None,
+        files: Files = DISK,
     ) -> Iterator[_Staged]:
         """Yield a checkpoint in a temporary folder. An export is checked before it is written, and pairs afterwards."""
         export = source if isinstance(source, Export) else None
@@ -727,16 +788,20 @@ class Publisher:
             self._check(export.specs, request, export)
             export = _with_checked_basis(export) if gathers is None else export
         with staging.own_folder(self._staging(), self.stream) as folder:
-            written = self._write(source, folder, gathers)
+            written = self._write(source, folder, gathers, files)
             if export is None:
                 self._check(ranks.specs_of(written), request)
-            yield self._assemble(written, folder, request, export)
+            yield self._assemble(written, folder, request, export, files)
 
     def _write(
-        self, source: Export | _Pairs, folder: Path, gathers: Iterable[tuple[str, Any]] | None = None
+        self,
+        source: Export | _Pairs,
+        folder: Path,
+        gathers: Iterable[tuple[str, Any]] | None = None,
+        files: Files = DISK,
     ) -> list[Written]:
         """Write the weight files. `gathers` yields an export's tensors if other ranks hold parts of them."""
-        writer = partial(Writer, folder, "part", reader=self._reader, cast=source.cast)
+        writer = partial(Writer, folder, "part", reader=self._reader, cast=source.cast, files=files)
         if isinstance(source, _Pairs):
             return writer(shard_bytes=self._shard_bytes).write_stream(source.tensors, METADATA)
         shard_bytes = self._shard_bytes if source.stem == "model" else 2**63
@@ -744,19 +809,18 @@ class Publisher:
         return writer(shard_bytes=shard_bytes).write_planned(source.specs, tensors, source.metadata)
 
     def _assemble(
-        self, written: list[Written], folder: Path, request: _Request, export: Export | None = None
+        self, written: list[Written], folder: Path, request: _Request, export: Export | None = None, files: Files = DISK
     ) -> _Staged:
         """Make a checkpoint of the weight files: name them, and add the index and the side files."""
-        files, specs = folder / "files", ranks.specs_of(written)
+        checkpoint, specs = folder / "files", ranks.specs_of(written)
         side_files = (export and export.side_files) or self._base_files(specs, request, StagingError)
         with staging.reporting(folder):
-            files.mkdir(exist_ok=True)
-            ranks.assemble(written, files, export.stem if export else "model")
+            checkpoint.mkdir(exist_ok=True)
+            ranks.assemble(written, checkpoint, export.stem if export else "model", files)
             for name, data in side_files.items():
-                (files / name).parent.mkdir(parents=True, exist_ok=True)
-                (files / name).write_bytes(data)
+                write_small(files, checkpoint / name, data)
             staging.share_with_group(folder)
-        return _Staged(files, self._warnings(specs, request, export), specs=specs)
+        return _Staged(checkpoint, self._warnings(specs, request, export), specs=specs)
 
     def _staging(self) -> Path:
         self._root = self._root or self._patience.call(partial(staging.root_of, self.client))
@@ -782,7 +846,7 @@ class Publisher:
         return None if self._last is None else self._last.known
 
     def _served(self, request: _Request) -> Known:
-        return served_layout(self._exporter.base().tensors, request.latest)
+        return self._exporter.served(request.latest)[0]
 
     def _cast(self, request: _Request, keep: Sequence[str]) -> Cast:
         served = self._served(request) if is_auto(request.dtype) else {}
@@ -791,25 +855,41 @@ class Publisher:
     def _warnings(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> list[str]:
         if export and export.quantization and export.quantization.reference:  # that decides what a version has
             return [*export.warnings, *export.departures()]
-        warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
-        omitted = export.omitted if export else ()
-        absent = [name for name in self._exporter.base().paths if name not in specs and name not in omitted]
-        if export and export.quantization:  # its configuration says which weights have no scales
-            absent = [name for name in absent if name.removesuffix(SCALE) not in specs]
+        served, paths, dtype = self._served(request), self._exporter.base().paths, request.dtype
+        omitted, is_quantized = export.omitted if export else (), bool(export and export.quantization)
+
+        def compare() -> tuple[list[str], list[str]]:
+            absent = [name for name in paths if name not in specs and name not in omitted]
+            if is_quantized:  # its configuration says which weights have no scales
+                absent = [name for name in absent if name.removesuffix(SCALE) not in specs]
+            return master_warnings(specs, served, dtype), absent
+
+        masters, absent = self._warned.get((specs, served, paths, repr(dtype), omitted, is_quantized), compare)
+        warnings = [*masters, *(export.warnings if export else ())]
         if absent and (export is None or export.stem == "model"):
             warnings.append(f"this version lacks {counted(absent)} of the base checkpoint, which engines may need")
         return warnings
 
     def _check(self, specs: Mapping[str, Spec], request: _Request, export: Export | None = None) -> None:
+        """Raise if these tensors may not follow the latest version. What has just passed is not checked again."""
+        expected = export and (export.omitted, export.quantization and export.quantization.required)
+        options = request.allow_incomplete, request.layout_change
+        uses_base = is_auto(request.dtype) and request.latest is not None and not request.layout_change
+        key = specs, request.latest, expected, options, uses_base and self._exporter.base()
+        self._checked.get(key, partial(self._check_anew, specs, request, export))
+
+    def _check_anew(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> None:
         if not specs:
             raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
         quantizer = export.quantization if export else None
-        if quantizer and (absent := sorted(quantizer.required - specs.keys())):
+        if quantizer and (absent := sorted(quantizer.required.difference(specs))):
             raise BadTensorError(
                 f"{quantizer.option} lacks {counted(absent)} of the layers that the configuration describes",
                 remedy="pass every layer on some rank, under its name in the checkpoint",
             )
         latest, omitted = request.latest, export.omitted if export else ()
+        if latest is not None and is_same_layout(latest, specs):
+            return
         if not request.allow_incomplete:
             before = {name: shape for name, (_, shape) in (latest or {}).items()}
             if problem := lost_data({name: spec.shape for name, spec in specs.items()}, before):
@@ -843,6 +923,20 @@ def metrics_of(publisher: Publisher) -> TrainerMetrics:
 def declarer_of(publisher: Publisher) -> Declarer:
     """Return what keeps a publisher's declaration, for a hook."""
     return publisher._declarer  # noqa: SLF001
+
+
+def suits_background(publisher: Publisher) -> bool:
+    """Return whether a hook may publish in the background unasked, which takes RAM for a copy on every machine.
+
+    This is a collective call. Make it after a publish and a training step, when the optimizer has its memory.
+    """
+    if collective.has_older_ranks():
+        return False
+    machines = collective.from_all_ranks(machine := os.uname().nodename)
+    size_bytes = publisher.last.full_bytes * machines.count(machine) // len(machines) if publisher.last else 0
+    is_plain = getattr(publisher.publish_model, "__func__", None) is Publisher.publish_model  # an override must run
+    suits = is_plain and size_bytes > 0 and publisher._may_copy_to_ram() and has_room(size_bytes)  # noqa: SLF001
+    return all(collective.from_all_ranks(suits))
 
 
 def _check_rank(rank: int, world: int) -> None:

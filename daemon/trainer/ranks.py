@@ -16,11 +16,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ...storage.files import Files
 from .calls import Call, common_call
 from .errors import BadTensorError, OutOfStepError, RankMissingError, StagingError
 from .staging import rank_path, reporting
 from .tensors.arrays import Spec
-from .tensors.shard_writer import Written
+from .tensors.shard_writer import DISK, Written, write_small
 
 DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"
@@ -126,18 +127,18 @@ def join_parts(parts: Sequence[tuple[Path, Mapping[str, Any]]]) -> list[Written]
     return written
 
 
-def assemble(written: Sequence[Written], folder: Path, stem: str = "model") -> None:
+def assemble(written: Sequence[Written], folder: Path, stem: str = "model", files: Files = DISK) -> None:
     """Move the files into `folder` under the names that Hugging Face gives them, with an index if they are several."""
     used = [each for each in written if each.specs]
     total = len(used)
     index: dict[str, str] = {}
     for number, each in enumerate(used, 1):
         name = shard_name(number, total, stem)
-        each.path.rename(folder / name)
+        files.rename(each.path, folder / name)
         index |= dict.fromkeys(each.specs, name)
     if total > 1:
         size = sum(spec.size_bytes for each in used for spec in each.specs.values())
-        (folder / INDEX_NAME).write_bytes(shard_index(index, size))
+        write_small(files, folder / INDEX_NAME, shard_index(index, size))
 
 
 def shard_name(number: int, total: int, stem: str = "model") -> str:

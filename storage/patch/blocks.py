@@ -271,7 +271,8 @@ class BlockReader:
         tap = None
         if isinstance(source, TappedSource):
             if self._pass.tables.is_aligned and (tap := stack.enter_context(source.tap())):
-                files[list(ends), HANDLE], files[list(ends), BASE] = tap.handle, tap.base
+                files[list(ends), HANDLE] = [tap.handles[file] for file in ends] if tap.handles else tap.handle
+                files[list(ends), BASE] = tap.base
         elif type(source) is Source:  # a subclass may read in its own way
             tap = Tap(_PREAD, -1)
             files[list(ends), HANDLE] = [stack.enter_context(source.opened(file)) for file in ends]

@@ -51,6 +51,8 @@ class Tap(NamedTuple):
     handle: int
     ask: int = 0
     base: int = 0
+    handles: tuple[int, ...] = ()
+    """One for each file, in place of `handle`."""
 
 
 def c_function(name: str) -> int:

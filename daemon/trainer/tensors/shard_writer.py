@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ....protocol.safetensors import LENGTH_BYTES, METADATA_KEY, encode_header, entry_template, frame_header
+from ....storage import files as disk
 from ..errors import BadTensorError, StagingError
 from .arrays import Cast, Reader, Spec, spec_of
 
@@ -26,6 +26,8 @@ SHARD_BYTES: Final = 5 * 1000**3
 
 RESERVED_HEADER_BYTES: Final = 1024 * 1024
 """The header space of a file of streamed tensors. It lists about 8,000, after which a new file begins."""
+
+DISK: Final = disk.Files()
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,15 +41,17 @@ class Written:
 class File:
     """A safetensors file being written. It is valid only after `finish`."""
 
-    def __init__(self, path: Path, header_bytes: int, metadata: Mapping[str, str]) -> None:
+    def __init__(self, path: Path, header_bytes: int, metadata: Mapping[str, str], files: disk.Files = DISK) -> None:
         self.path = path
         self.specs: dict[str, Spec] = {}
         self.size_bytes = 0
         self._metadata = dict(metadata)
         self._header_bytes = header_bytes
         self._used_bytes = len(header_of({}, metadata))
+        self._files = files
         with _reporting(path):
-            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+            path.touch(0o644, exist_ok=False)
+            self._fd = files.open_write(path)
 
     def has_room(self, name: str, spec: Spec, shard_bytes: int) -> bool:
         """Return whether another tensor fits into the header and `shard_bytes`. An empty file takes any tensor."""
@@ -84,7 +88,7 @@ class File:
         if offset + piece.nbytes > self.specs[name].size_bytes:
             raise BadTensorError(f"tensor {name!r} has more bytes than {self.specs[name]} takes")
         with _reporting(self.path):
-            write_at(self._fd, piece, at + offset)
+            disk.write_at(self._files, self._fd, piece, at + offset)
 
     def _check_filled(self, name: str, size: int) -> None:
         if (missing := self.specs[name].size_bytes - size) > 0:
@@ -96,7 +100,7 @@ class File:
         if len(header) > self._header_bytes:  # one tensor whose name alone is longer than the room
             raise BadTensorError(f"{self.path.name}: a header of {len(header)} bytes does not fit; shorten its names")
         with _reporting(self.path):
-            write_at(self._fd, memoryview(frame_header(header.ljust(self._header_bytes), 1)), 0)
+            disk.write_at(self._files, self._fd, memoryview(frame_header(header.ljust(self._header_bytes), 1)), 0)
         self.close()
         return Written(self.path, self.specs)
 
@@ -104,13 +108,16 @@ class File:
         """Close the file."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
-            os.close(fd)
+            self._files.close(fd)
 
 
 class Writer:
     """Writes tensors into files `PREFIX-00000.safetensors` and so on of one folder."""
 
-    def __init__(self, folder: Path, prefix: str, *, shard_bytes: int, reader: Reader, cast: Cast) -> None:
+    def __init__(
+        self, folder: Path, prefix: str, *, shard_bytes: int, reader: Reader, cast: Cast, files: disk.Files = DISK
+    ) -> None:
+        self._files = files
         self._folder = folder
         self._prefix = prefix
         self._shard_bytes = shard_bytes
@@ -164,7 +171,7 @@ class Writer:
     def _new(self, header_bytes: int, metadata: Mapping[str, str]) -> File:
         path = self._folder / f"{self._prefix}-{self._count:05}.safetensors"
         self._count += 1
-        return File(path, header_bytes, metadata)
+        return File(path, header_bytes, metadata, self._files)
 
 
 def plan(specs: Mapping[str, Spec], shard_bytes: int) -> list[list[str]]:
@@ -199,9 +206,18 @@ def header_bytes(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> int:
 
 def write_at(fd: int, data: memoryview, offset: int) -> None:
     """Write all of `data` (one dimension of bytes) at `offset`."""
-    while data:
-        done = os.pwrite(fd, data, offset)
-        data, offset = data[done:], offset + done
+    disk.write_at(DISK, fd, data, offset)
+
+
+def write_small(files: disk.Files, path: Path, data: bytes) -> None:
+    """Write a small file, and make its folders."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    fd = files.open_write(path)
+    try:
+        files.truncate(fd, 0)
+        disk.write_at(files, fd, memoryview(data), 0)
+    finally:
+        files.close(fd)
 
 
 _OFFSETS_BYTES: Final = 2 * 20

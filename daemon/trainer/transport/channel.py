@@ -8,7 +8,7 @@ import os
 import selectors
 import socket
 import struct
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -17,6 +17,7 @@ import msgspec
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
 from ...client.job import ATTEMPT, as_trainer, job_and_attempt
+from ..tensors.ring import Ring
 from .messages import (
     LENGTH_BYTES,
     REVISION,
@@ -106,17 +107,20 @@ class Channel:
         self.send(message)
         return self.receive(kind)
 
-    def serve(self, request: Message, fill: Callable[[int, int, memoryview], None]) -> Generator[Message]:
+    def serve(
+        self, request: Message, fill: Callable[[int, int, memoryview], None], files: Sequence[int] = ()
+    ) -> Generator[Message]:
         """Send `request`, answer the daemon's reads with `fill(file, offset, out)`, and yield its other messages.
 
         The daemon's encoder requests blocks without Python, on one socket per buffer. A byte on the side socket asks
         for those sockets. A request is the file, offset and size as three int64, and its answer is one byte.
+        The daemon reads `files`, a memfd for each file of the layout, by itself if it can.
         """
         with selectors.DefaultSelector() as sockets, contextlib.ExitStack() as lines:
             sockets.register(self._socket, selectors.EVENT_READ)
             if self._side is not None and self._timeout_s is None:
                 with contextlib.suppress(OSError):  # the daemon has gone, which the next message reports
-                    self._side.send(b"\0")
+                    socket.send_fds(self._side, [b"\0"], files)
                     sockets.register(self._side, selectors.EVENT_READ)
             self.send(request)
             while True:
@@ -174,6 +178,9 @@ class Channel:
         self.close()
 
     def _connect(self, stack: contextlib.ExitStack, mappings: dict[tuple[int, int], mmap.mmap]) -> memoryview:
+        with contextlib.suppress(OSError):  # a daemon in another container cannot tell processes apart by their IDs
+            process = f"{Path('/proc/self/ns/pid').stat().st_ino}-{os.getpid()}"
+            self._socket.bind(f"\0patchswarm-{process}/{os.fstat(self._socket.fileno()).st_ino}")
         try:
             self._socket.connect(os.fspath(self._path))
         except OSError as error:
@@ -188,7 +195,7 @@ class Channel:
             status = os.fstat(descriptors[0])
             if (identity := (status.st_dev, status.st_ino)) not in mappings:
                 mappings.clear()
-                mappings[identity] = mmap.mmap(descriptors[0], 0)
+                mappings[identity] = Ring(descriptors[0], 0)
             return memoryview(mappings[identity])
         finally:
             for descriptor in descriptors:

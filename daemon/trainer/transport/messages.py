@@ -9,8 +9,12 @@ that, each message is a 4-byte little-endian length and a MessagePack array. `Fa
                    Start  (Filled -> Freed)* -> Encoded  [Seal -> Sealed]  [Commit -> Done]
     other          Describe -> Described, Await -> Done, Keep -> Kept, or HandOff -> Stranded
 
+A client may bind its socket to an abstract name. What precedes the first "/" then names its process, so that it gets
+the same memory again.
+
 The first byte also brings a side socket. A process that writes to it before `Publish` gets one more socket per buffer,
-on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests.
+on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests. If the byte that
+it writes carries a memfd for each file of the layout, the daemon reads those instead. Daemons up to 0.4.0 ignore them.
 
 In a sharded publish, the side socket brings the node's queue before `Joined`. In place of each `Filled`, a rank may
 write a `RUN_REQUEST` to the queue, which the encoder's kernels read without Python. They also send each `Freed`.
