@@ -7,6 +7,7 @@ ends the job while a rank waits in it. torch does not know of it, so a backgroun
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import socket
 import sys
@@ -15,12 +16,15 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, Final
 
+import numpy as np
+
 from .errors import ShardedPublishError
 from .pickling import loads
 from .tensors.boxes import named_ranks
 
 _OBJECTS: Final = 0
 _TENSORS: Final = 1
+_NEVER_SENT: Final = 2
 """Tags, which keep what is left of a failed exchange apart from the report of the failure."""
 
 _WAITS: Final = "+"
@@ -75,7 +79,7 @@ class Link:
     def receive(self, rank: int, deadline: float) -> Any:
         """Return a rank's next object. Raises RuntimeError if the rank is dead or late."""
         _wait(self._start(self._group.recv, size := bytearray(8), rank, _OBJECTS), deadline)
-        data = bytearray(int.from_bytes(size, "little"))
+        data = np.empty(int.from_bytes(size, "little"), np.uint8).data  # not zeroed, and on huge pages
         _wait(self._start(self._group.recv, data, rank, _OBJECTS), deadline)
         return loads(data)
 
@@ -94,6 +98,11 @@ class Link:
             except RuntimeError:
                 lost.append(rank)
         return lost
+
+    def give_up(self, rank: int, deadline: float) -> None:
+        """Let gloo, too, find that a rank is dead or late, so that nobody waits for it a second time."""
+        with contextlib.suppress(RuntimeError):
+            _wait(self._start(self._group.recv, bytearray(1), rank, _NEVER_SENT), deadline)
 
     def _start(self, operation: Any, buffer: Any, rank: int, tag: int) -> Any:
         return operation([self._torch.frombuffer(buffer, dtype=self._torch.uint8)], rank, tag)

@@ -5,6 +5,8 @@ behaviour of `cuda:0` or `cuda:1`: they mix neither with host tensors nor with t
 them, and a non-blocking download holds wrong bytes until it has been waited for. Only the operations and dtypes in
 `cuda_operations` run, and none may leave its allocation. Memory can be limited. It shows no timing, and runs no CUDA
 kernel.
+
+Host memory can be registered. A failed call leaves an error, which the same thread's next kernel raises.
 """
 
 import contextlib
@@ -12,6 +14,7 @@ import threading
 import weakref
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -44,6 +47,8 @@ class Traffic:
     downloads: int = 0
     downloaded_bytes: int = 0
     kernels: int = 0
+    direct_bytes: int = 0
+    """Of non-blocking downloads into registered memory."""
 
     @property
     def transfers(self):
@@ -70,6 +75,14 @@ class PretendCuda:
     def __init__(self):
         self.traffic = Traffic()
         self.can_pin = True
+        self.register_error = 0
+        self.reaches_registered = True
+        """If not, downloads into registered memory are lost without an error."""
+        self.registered = {}
+        """The size of each registered range, by its address."""
+        self.registrations = []
+        """The current device at each attempt."""
+        self.misuses = []
         self.active = True
         self.limit_bytes = None
         """How much the tensors that are made from now on may hold together. Set it to fill the device."""
@@ -105,6 +118,25 @@ class PretendCuda:
 
     def stream(self, device=None):
         return self._streams[self.resolve(device)]
+
+    def register(self, address, size, _flags):
+        self.registrations.append(self.resolve())
+        if error := self.register_error or 712 * self._is_registered(address):
+            self._thread.error = error
+        else:
+            self.registered[address] = size
+        return error
+
+    def unregister(self, address):
+        size = self.registered.pop(address)
+        if f"{address:x}-" not in Path("/proc/self/maps").read_text():
+            self.misuses.append("memory was unmapped while it was registered")
+        if any(0 <= each.storage.data_ptr() - address < size for each in list(self._delayed)):
+            self.misuses.append("memory was unregistered with a copy in flight")
+        return 0
+
+    def _is_registered(self, address):
+        return any(0 <= address - start < size for start, size in self.registered.copy().items())
 
     def adopt(self, result, device=DEVICES[0]):
         """Make each new storage in `result` an allocation of the device, at the address that it has."""
@@ -230,6 +262,8 @@ class PretendCuda:
                 name, tensors = "view" if name == "getitem" else "copy", [arguments[0][index], *tensors[1:]]
         if name in cuda_operations.VIEWS:
             return
+        if error := vars(self._thread).pop("error", 0):
+            raise RuntimeError(f"CUDA error: {error}, from an earlier call")
         self.traffic.kernels += 1
         cuda_operations.check(name, (each.dtype for each in tensors))
         indexed = name in {"index_select", "index_copy"} and tensors[0].dim() == 1
@@ -267,9 +301,13 @@ class PretendCuda:
         self.traffic.downloads += down
         self.traffic.downloaded_bytes += down * target.nbytes
         host = source if up else target
+        is_direct = down and self._is_registered(host.data_ptr())
+        if is_direct and not self.reaches_registered:
+            return target
+        self.traffic.direct_bytes += (is_direct and non_blocking) * target.nbytes
         if not (up or down):
             self._check_arrived([target, source])
-        elif not (non_blocking and _marked(host, "pinned")):
+        elif not (non_blocking and (is_direct or _marked(host, "pinned"))):
             self.synchronize(device)
         else:
             data = target.copy_(source).detach().clone()
@@ -321,6 +359,7 @@ def pretend_cuda():
         mock.patch.multiple(
             torch.cuda,
             Event=device.event,
+            cudart=lambda: SimpleNamespace(cudaHostRegister=device.register, cudaHostUnregister=device.unregister),
             current_device=lambda: device.resolve().index,
             current_stream=device.stream,
             device=type("device", (), {"__new__": lambda _class, where: device.using(where)}),
@@ -335,3 +374,4 @@ def pretend_cuda():
             yield device
         finally:
             device.active = False
+    assert not device.misuses

@@ -5,6 +5,7 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ import torch
 from patchswarm import Shard
 from patchswarm.daemon.trainer.export import fp8
 from patchswarm.daemon.trainer.quantization import blocks
-from patchswarm.daemon.trainer.sharded import schedule
+from patchswarm.daemon.trainer.sharded import group, schedule
 from patchswarm.daemon.trainer.sharded.exchange import Buffer, Exchange, inventory_of, samples_of
 from patchswarm.daemon.trainer.sharded.parts import Parts
 from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader, planned_spec
@@ -36,7 +37,7 @@ def bytes_of(export):
 class Job:
     def __init__(self, exports, nodes=None, gatherer=None):
         self.nodes, self.gatherer = nodes or range(len(exports)), gatherer
-        self.sent, self.supplied, self.largest = Counter(), Counter(), 0
+        self.gloo_bytes, self.sent, self.supplied, self.largest = Counter(), Counter(), Counter(), 0
         self._turn = threading.Lock()  # the pretend device has one stream, which is not thread-safe
         parts = list(map(Parts, exports))
         inventories = [
@@ -58,19 +59,35 @@ class Job:
                 exchange.fit(quantizer.changed_exponents(own))
 
     def _group(self, rank):
-        def swap(sends, receives):
+        def out_of_turn(call):
+            def wait(*arguments):
+                self._turn.release()
+                try:
+                    return call(*arguments)
+                finally:
+                    self._turn.acquire()
+
+            return wait
+
+        def over_gloo(sends, receives, _deadline):
+            for peer, message in sends.items():
+                self.gloo_bytes[rank] += len(message)
+                self._queues[rank, peer].put(message.copy())
+            for peer, message in receives.items():
+                message[:] = self._queues[peer, rank].get(timeout=60)
+            return []
+
+        def counted(sends, receives):
             for peer, message in sends.items():
                 self.sent[rank, peer] += len(message)
                 self.largest = max(self.largest, len(message))
-                self._queues[rank, peer].put(message.copy())
-            self._turn.release()
-            try:
-                for peer, message in receives.items():
-                    message[:] = self._queues[peer, rank].get(timeout=60)
-            finally:
-                self._turn.acquire()
+            swap(sends, receives)
 
-        return SimpleNamespace(rank=rank, swap=swap)
+        link = SimpleNamespace(rank=rank, size=len(self.nodes), waits_together=True, swap=over_gloo)
+        with mock.patch.object(group, "Link", return_value=link):
+            made = group.RankGroup(60)
+        swap, made.swap, made.outbox = out_of_turn(made.swap), counted, out_of_turn(made.outbox)
+        return made
 
     @property
     def between_nodes(self):

@@ -26,7 +26,7 @@ from ...errors import ConfigError, InUseError
 from ...runtime.peer_credentials import peer_credentials
 from ...trainer.transport import messages
 from ..views import publish_result
-from .connection import Connection
+from .connection import READ_BYTES, Connection
 from .memory_source import MemorySource
 from .sharded_session import BATCHES_AT_ONCE, ShardedSessions, failure_of
 from .shared_memory import SpareMemory
@@ -67,7 +67,7 @@ class TensorServer:
 
     @contextlib.asynccontextmanager
     async def _accepting(self, listener: socket.socket) -> AsyncIterator[None]:
-        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener)):
+        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener, limit=READ_BYTES)):
             yield
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -86,7 +86,7 @@ class TensorServer:
             if writer.is_closing():
                 return
             try:
-                client, allowed = peer_credentials(writer.get_extra_info("socket")), self._may_publish(writer)
+                client, allowed = _client(writer), self._may_publish(writer)
                 stack.callback(self._spare.give_back, client, memory := self._spare.take(client))
                 connection = Connection(reader, writer, self._buffers, memory)
             except OSError as error:
@@ -176,7 +176,13 @@ class TensorServer:
             reading = tasks.create_task(source.run())
             publishing = tasks.create_task(publish())
             publishing.add_done_callback(lambda _: reading.cancel())
+        connection.memory.is_worth_keeping = True
         connection.send(messages.Done(publishing.result()))
+
+
+def _client(writer: asyncio.StreamWriter) -> tuple[object, ...]:
+    name = os.fsencode(writer.get_extra_info("peername") or "")
+    return *peer_credentials(writer.get_extra_info("socket")), name.partition(b"/")[0]
 
 
 def _user(writer: asyncio.StreamWriter) -> int:

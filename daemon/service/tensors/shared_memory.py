@@ -1,6 +1,7 @@
-"""Make the memory that a trainer shares with the daemon, and keep a rank's memory for its next publish.
+"""Make the memory that a trainer shares with the daemon, and keep it for that trainer's next publish.
 
-Fresh memory costs a page fault in both processes for every page, which is as much as encoding those bytes.
+Fresh memory costs a page fault in both processes for every page, which is as much as encoding those bytes. A trainer
+with a GPU also has to register it with CUDA.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from math import prod
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -22,8 +22,9 @@ from ....protocol.sharding.records import padded
 from ...errors import BadInputError
 from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Raw, Reader, Spec
-from ..tensors.boxes import Box
+from ..tensors.boxes import Box, boxes_of_run, flat_index
 from ..tensors.description import Export
+from ..transport.ranges import Scattered
 from .assignment import Piece
 from .group import PeerFailedError, RankGroup
 from .parts import INPUT, Parts, cut_from
@@ -181,7 +182,7 @@ class Exchange:
         specs, cuts = self._schedule.specs if quantize else self._parts.specs, list(self._values)
         shapes = [cut.box.shape if quantize else self._values[cut].shape for cut in cuts]
         sizes = [prod(shape) * specs[cut.name].width_bytes for cut, shape in zip(cuts, shapes, strict=True)]
-        outs = _messages(buffer, {0: sizes})[1][0]
+        outs = _values_in(buffer.take(_message_bytes(sizes)), sizes)
         with self._reader.batch():
             for cut, out in zip(cuts, outs, strict=True):
                 _read(self._reader, cut.name, self._value(cut), specs[cut.name], out)
@@ -207,10 +208,13 @@ class Exchange:
     def sources(self) -> Iterator[tuple[Piece, Any, int]]:
         """Yield `pieces`, possibly split, each with a tensor and offset 0. A tensor is valid until the next yield."""
         for task, received in self._tasks():
-            if task.converts or not self._is_in_place(task):
+            if task.converts:
                 yield from ((piece, tensor, 0) for piece, tensor in self._made(task, received))
                 continue
-            (name, offset, _), (sources,) = task.pieces[0], task.needs.values()
+            (name, offset, _), ((cut, sources),) = task.pieces[0], task.needs.items()
+            if not self._is_in_place(task):
+                yield task.pieces[0], self._scattered(cut, sources, received), 0
+                continue
             for _, box in sources:
                 size = box.elements * self._schedule.specs[name].width_bytes
                 yield Piece(name, offset, size), self._value(Cut(name, box)), 0
@@ -257,18 +261,33 @@ class Exchange:
     def _joined(
         self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes], buffer: Buffer
     ) -> _Bytes:
-        spec = self._schedule.specs[cut.name]
-        data = buffer.take(cut.box.elements * spec.width_bytes)
-        whole = data.view(f"i{spec.width_bytes}").reshape(cut.box.shape)
-        for rank, box in sources:
-            part, out = Cut(cut.name, box), whole[box.within(cut.box)]
-            if rank != self._group.rank:
-                out[...] = received[part].view(whole.dtype).reshape(box.shape)
-            elif not _copied_on_host(value := self._value(part), spec, out):
-                _read(self._reader, cut.name, value, spec, flat := self._download.take(out.nbytes))
-                self._reader.flush()
-                out[...] = flat.view(whole.dtype).reshape(box.shape)
+        data = buffer.take(cut.box.elements * self._schedule.specs[cut.name].width_bytes)
+        self._scattered(cut, sources, received).fill(0, data.data)
         return data
+
+    def _scattered(self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes]) -> Scattered:
+        spec, shape = self._schedule.specs[cut.name], cut.box.shape
+        kind, parts = np.dtype(f"i{spec.width_bytes}"), []
+        for rank, box in sources:
+            part, is_own = Cut(cut.name, box), rank == self._group.rank
+            value = self._value(part) if is_own else received[part].view(kind).reshape(box.shape)
+            parts.append((Box.at([each.start for each in box.within(cut.box)], box.shape), value, is_own))
+
+        def fill(offset: int, memory: memoryview) -> None:
+            elements, first = np.frombuffer(memory, kind), offset // kind.itemsize
+            for run in boxes_of_run(shape, first, first + len(elements)):
+                joined = elements[flat_index(run.start, shape) - first :][: run.elements].reshape(run.shape)
+                for box, value, is_own in parts:
+                    if common := box.overlap(run):
+                        out, wanted = joined[common.within(run)], value[common.within(box)]
+                        if not is_own:
+                            out[...] = wanted
+                        elif not _copied_on_host(wanted, spec, out):
+                            _read(self._reader, cut.name, wanted, spec, flat := self._download.take(out.nbytes))
+                            self._reader.flush()
+                            out[...] = flat.view(kind).reshape(out.shape)
+
+        return Scattered(fill)
 
     def _value(self, cut: Cut) -> Any:
         """Return this rank's slice of a tensor, quantized if the plan says so."""
@@ -298,9 +317,10 @@ class Exchange:
                 {rank: _sizes(cuts, specs) for rank, cuts in side.items()} for side in (outgoing, incoming)
             )
             values = ((cut.name, self._value(cut), specs[cut.name]) for cuts in outgoing.values() for cut in cuts)
-            received = self._swap(sends, receives, values) if sends or receives else {}
+            received = self._swap(sends, receives, values)
             pairs = (pair for rank, cuts in incoming.items() for pair in zip(cuts, received[rank], strict=True))
             yield each.tasks, dict(pairs)
+            self._group.release()
 
     def _find_scales(self) -> None:
         """Compute the factors of the blocks that this rank's cuts touch, and the scales that this rank supplies."""
@@ -328,6 +348,8 @@ class Exchange:
             if rank != own
         }
         received = self._swap(sizes, sizes, (("", shared(*each), _PEAKS) for rank in sizes for each in borders[rank]))
+        received = {rank: [each.copy() for each in values] for rank, values in received.items()}
+        self._group.release()
         if self._failure is not None:
             return
         with self._noting_failure():
@@ -360,11 +382,18 @@ class Exchange:
         """Send `values`, and return the received values by rank. `sends` and `receives` have their sizes, by rank.
 
         A rank that has failed still takes part, so that the others learn of it and reach the end of the phase.
+        The caller must `release` the received values.
         """
-        (outgoing, outs), (incoming, received) = _messages(self._outbox, sends), _messages(self._inbox, receives)
+        if not sends and not receives:
+            return {}
+        size = sum(map(_message_bytes, sends.values()))
+        shared = self._group.outbox(self._schedule.neighbours & {*sends, *receives}, size)
+        outgoing = _messages(self._outbox.take(size) if shared is None else shared, sends)
+        incoming = _messages(self._inbox.take(sum(map(_message_bytes, receives.values()))), receives)
+        outs = (out for rank, sizes in sends.items() for out in _values_in(outgoing[rank], sizes))
         if self._failure is None and sends:
             with self._noting_failure(), self._reader.batch():
-                for value, out in zip(values, (out for each in outs.values() for out in each), strict=True):
+                for value, out in zip(values, outs, strict=True):
                     _read(self._reader, *value, out)
                 self._reader.flush()
         for message in outgoing.values():
@@ -373,7 +402,7 @@ class Exchange:
             self._group.swap(outgoing, incoming)
             if failed := [rank for rank, message in incoming.items() if message[0]]:
                 raise PeerFailedError(f"nothing was published: rank {failed[0]} failed while exchanging shards")
-        return received
+        return {rank: _values_in(incoming[rank], sizes) for rank, sizes in receives.items()}
 
     @contextlib.contextmanager
     def _noting_failure(self) -> Iterator[None]:
@@ -395,25 +424,25 @@ def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:
     return [box.elements * specs[name].width_bytes for name, box in cuts]
 
 
-def _messages(buffer: Buffer, sizes: Mapping[int, Sequence[int]]) -> tuple[dict[int, _Bytes], dict[int, list[_Bytes]]]:
-    """Lay out one message per rank in `buffer`. Return the messages, and a view of each value in them."""
-    memory = buffer.take(sum(_STATUS_BYTES + sum(map(padded, each)) for each in sizes.values()))
-    messages, values, end = {}, {}, 0
-    for rank, each in sizes.items():
-        starts = list(accumulate(map(padded, each), initial=end + _STATUS_BYTES))
-        values[rank] = [memory[start : start + size] for start, size in zip(starts, each, strict=False)]
-        messages[rank], end = memory[end : starts[-1]], starts[-1]
-    return messages, values
+def _message_bytes(sizes: Sequence[int]) -> int:
+    return _STATUS_BYTES + sum(map(padded, sizes))
+
+
+def _messages(memory: _Bytes, sizes: Mapping[int, Sequence[int]]) -> dict[int, _Bytes]:
+    """Lay out one message per rank, for values of these sizes."""
+    bounds = pairwise(accumulate(map(_message_bytes, sizes.values()), initial=0))
+    return {rank: memory[start:end] for rank, (start, end) in zip(sizes, bounds, strict=True)}
+
+
+def _values_in(message: _Bytes, sizes: Sequence[int]) -> list[_Bytes]:
+    starts = accumulate(map(padded, sizes), initial=_STATUS_BYTES)
+    return [message[start : start + size] for start, size in zip(starts, sizes, strict=False)]
 
 
 def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> None:
     """Fill `out` with a tensor's bytes in the dtype of `spec`. Inside `reader.batch`, flush before reading it."""
     if not _copied_on_host(tensor, spec, out.view(f"i{spec.width_bytes}").reshape(tensor.shape)):
-
-        def put(at: int, piece: memoryview) -> None:
-            out.data[at : at + len(piece)] = piece
-
-        reader.read(name, tensor, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), put)
+        reader.read_into(name, tensor, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), out.data)
 
 
 def _copied_on_host(tensor: Any, spec: Spec, out: NDArray[Any]) -> bool:

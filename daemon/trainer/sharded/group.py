@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -17,6 +17,7 @@ from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishErro
 from ..link import Link
 from ..outage import TRANSIENT
 from ..pickling import dumps
+from .neighbours import Neighbours
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -38,6 +39,7 @@ class RankGroup:
 
     def __init__(self, timeout_s: float) -> None:
         self._link = Link(timeout_s)
+        self._neighbours = Neighbours(self._link)
         self.rank, self.size = self._link.rank, self._link.size
         self.root = 0
         self.timeout_s = timeout_s
@@ -57,6 +59,7 @@ class RankGroup:
     def close(self) -> None:
         """Leave the group. The other ranks' current phase then fails."""
         self._link.close()
+        self._neighbours.close()
 
     def phase(
         self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R], shrink: Callable[[T], T] | None = None
@@ -86,7 +89,7 @@ class RankGroup:
         else:
             outcome, broken = self._ask(own, doing)
         if broken:
-            self._link.close()
+            self.close()
         if isinstance(outcome, DaemonError):
             raise outcome from (None if cause is outcome else cause)
         decision: R = outcome
@@ -104,10 +107,21 @@ class RankGroup:
         decision: R = own
         return decision
 
-    def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any]) -> None:
-        """Exchange buffers with other ranks, inside a phase. Raises ShardedPublishError if one is dead or late."""
-        if lost := self._link.swap(sends, receives, time.monotonic() + self.timeout_s + _GRACE_S):
+    def outbox(self, neighbours: Iterable[int], size: int) -> Any:
+        """Begin a swap. Return the array to lay out its messages in, or None if any memory will do."""
+        return self._neighbours.outbox(neighbours, size, time.monotonic() + self.timeout_s + _GRACE_S)
+
+    def swap(self, sends: Mapping[int, Any], receives: dict[int, Any]) -> None:
+        """Exchange arrays with other ranks, inside a phase. Raises ShardedPublishError if one is dead or late.
+
+        An entry of `receives` may be replaced by a view of the sender's memory. The sender then waits for `release`.
+        """
+        if lost := self._neighbours.swap(sends, receives, time.monotonic() + self.timeout_s + _GRACE_S):
             raise self._lost(lost[0], "exchanging shards")
+
+    def release(self) -> None:
+        """End a swap. What was received is no longer valid."""
+        self._neighbours.release()
 
     def _shared(self, error: Exception, doing: str) -> DaemonError:
         if isinstance(error, BadInputError | ShardedPublishError):

@@ -70,6 +70,8 @@ class Schedule:
     border at the same position. A border between two cuts of this rank is listed twice in a row."""
     specs: dict[str, Spec] = field(default_factory=dict)
     """The dtype and shape in transfer of each tensor that the rank sends or receives boxes of."""
+    neighbours: frozenset[int] = frozenset()
+    """The ranks of this rank's node. A leader of 0.4.0 or earlier names none."""
 
 
 @dataclass(frozen=True)
@@ -147,7 +149,7 @@ def schedules(
     tasks += planner.tasks([name for name in specs if name in scales])
     position = {name: number for number, name in enumerate(specs)}
     tasks.sort(key=lambda each: (position[each[1].pieces[0].name], each[1].pieces[0].offset))
-    result = _in_rounds(_by_run(tasks), planner.specs, len(inventories))
+    result = _in_rounds(_by_run(tasks), planner.specs, nodes)
     for name, own in cuts.items():
         _add_borders(result, own, planner.quantized[name].stored_block)
     return result
@@ -300,9 +302,10 @@ def _by_run(tasks: Sequence[tuple[int, Task]]) -> list[tuple[int, Task]]:
     return [tasks[at] for at in sorted(range(len(tasks)), key=runs.__getitem__)]
 
 
-def _in_rounds(tasks: Iterable[tuple[int, Task]], specs: Mapping[str, Spec], ranks: int) -> list[Schedule]:
+def _in_rounds(tasks: Iterable[tuple[int, Task]], specs: Mapping[str, Spec], nodes: Sequence[bytes]) -> list[Schedule]:
     """Group the tasks into rounds. All ranks have the same order, so none can wait for another in a cycle."""
-    result = [Schedule() for _ in range(ranks)]
+    ranks = {node: frozenset(rank for rank, own in enumerate(nodes) if own == node) for node in set(nodes)}
+    result = [Schedule(neighbours=ranks[node]) for node in nodes]
     current: dict[int, Round] = {}
     moved: Counter[int] = Counter()
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ..errors import BadTensorError
-from .downloads import Downloads, Sink
+from .downloads import Downloads, Sink, sink_of
 
 DTYPES: Final = {name: short for short, name in TORCH.items()}
 """The safetensors name of each dtype, by its name in torch and in numpy with ml_dtypes."""
@@ -176,23 +176,38 @@ class Reader:
 
         The tensor may change once this returns. Raises BadTensorError, inside `batch` possibly later.
         """
+        if _is_on_device(tensor):
+            return self._download(name, tensor, cast, lambda part, at: self._downloads.add(part, sink, at))
         offset = 0
-        if not _is_torch(tensor) or tensor.device.type == "cpu":
-            for piece in self.pieces(name, tensor, cast):
-                sink(offset, piece)
-                offset += piece.nbytes
-        elif 0 not in tensor.shape:
+        for piece in self.pieces(name, tensor, cast):
+            sink(offset, piece)
+            offset += piece.nbytes
+        return offset
 
-            def check(_: int, overflowed: memoryview) -> None:
-                if overflowed[0]:
-                    raise overflow(name)
+    def read_into(self, name: str, tensor: Any, cast: Cast, out: memoryview) -> int:
+        """Do as `read`, into the start of `out`, and if possible without a buffer in between."""
+        if _is_on_device(tensor):
+            add = self._downloads.add_into
+            return self._download(name, tensor, cast, lambda part, at: add(part, out[at : at + part.numel()]))
+        target = self._target(name, tensor, cast) if _is_torch(tensor) and tensor.numel() else None
+        if target is None or _dtype_name(target) == "float16":  # which may overflow
+            return self.read(name, tensor, cast, sink_of(out))
+        elements = sys.modules["torch"].frombuffer(out, dtype=target, count=tensor.numel())
+        return int(elements.view(tensor.shape).copy_(tensor.detach()).nbytes)
 
-            with self.batch():
-                for part in self._bytes(
-                    name, tensor, cast, lambda flag: self._downloads.add(_as_bytes(flag), check, 0)
-                ):
-                    self._downloads.add(part, sink, offset)
-                    offset += part.numel()
+    def _download(self, name: str, tensor: Any, cast: Cast, add: Callable[[Any, int], None]) -> int:
+        def check(_: int, overflowed: memoryview) -> None:
+            if overflowed[0]:
+                raise overflow(name)
+
+        def defer(flag: Any) -> None:
+            self._downloads.add(_as_bytes(flag), check, 0)
+
+        offset = 0
+        with self.batch():
+            for part in self._bytes(name, tensor, cast, defer) if 0 not in tensor.shape else ():
+                add(part, offset)
+                offset += part.numel()
         return offset
 
     def pieces(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
@@ -327,6 +342,10 @@ def _width(count: int, size: int) -> int:
 def _is_torch(tensor: Any) -> bool:
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(tensor, torch.Tensor)
+
+
+def _is_on_device(tensor: Any) -> bool:
+    return _is_torch(tensor) and tensor.device.type != "cpu"
 
 
 def _dtype_name(dtype: Any) -> str:

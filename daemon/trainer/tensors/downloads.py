@@ -2,7 +2,7 @@
 
 Each transfer makes the host wait for the device, which costs more than the bytes of a small tensor do. Parts are
 therefore packed into one buffer on the device. Two pinned buffers take turns, so that one is being filled while the
-other is delivered.
+other is delivered. A large part that is bound for a `Ring` skips all these buffers.
 """
 
 from __future__ import annotations
@@ -10,7 +10,12 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+from .ring import ring_of
+
+_DIRECT_BYTES: Final = 64 * 1024
+"""A part of this size is worth a transfer of its own."""
 
 Sink = Callable[[int, memoryview], None]
 """A callback that receives an offset and the bytes for it. The bytes are valid only during the call."""
@@ -32,13 +37,25 @@ class Downloads:
         self._packed: Any = None
         self._deliveries: list[_Delivery] = []
         self._arriving: _Arrival | None = None
+        self._direct: dict[tuple[Any, int], memoryview] = {}
+        """By stream and ring, a target of copies in flight, which keeps that ring mapped."""
+
+    def add_into(self, part: Any, out: memoryview) -> None:
+        """Do as `add`, for bytes that fill `out`. Until `flush` or `discard`, the device may be writing there."""
+        torch, device = sys.modules["torch"], part.device
+        ring = ring_of(out) if device.type == "cuda" else None
+        if ring is not None and ring.register(device) and len(out) >= _DIRECT_BYTES and ring.reaches(device, out):
+            self._direct[torch.cuda.current_stream(device), id(ring)] = out
+            torch.frombuffer(out, dtype=torch.uint8).copy_(part, non_blocking=True)
+        else:
+            self.add(part, sink_of(out), 0)
 
     def add(self, part: Any, sink: Sink, offset: int) -> None:
         """Queue a flat uint8 tensor. It may be overwritten as soon as this returns."""
         torch = sys.modules["torch"]
         queue = part.device, torch.cuda.current_stream(part.device) if part.device.type == "cuda" else None
         if queue != self._queue:
-            self.flush()
+            self._flush_packed()
             with torch.inference_mode(False):  # the next part may come outside inference mode
                 self._queue, self._packed = queue, torch.empty(self._buffer_bytes, dtype=torch.uint8, device=queue[0])
         done, size = 0, part.numel()
@@ -53,10 +70,8 @@ class Downloads:
 
     def flush(self) -> None:
         """Complete all queued copies, and free the buffer on the device."""
-        if self._deliveries:
-            self._send()
-        self._receive()
-        self._queue = self._packed = None
+        self._flush_packed()
+        self._wait_for_direct()
 
     def start(self) -> Callable[[], None] | None:
         """Begin the queued copies, and return the function that completes them, or None if none is left.
@@ -65,6 +80,7 @@ class Downloads:
         dropped.
         """
         self._receive()
+        self._wait_for_direct()
         if self._deliveries and self._queue and self._queue[1] is not None and self._pinned != []:
             size = self._deliveries[-1][3]
             if pinned := _pin(size, 1):
@@ -77,8 +93,20 @@ class Downloads:
         """Drop the queued copies without calling their sinks."""
         arriving, self._arriving, self._deliveries = self._arriving, None, []
         self._queue = self._packed = None
+        self._wait_for_direct()
         if arriving is not None:
             arriving[0].synchronize()  # the next copy into its buffer may be on another stream
+
+    def _flush_packed(self) -> None:
+        if self._deliveries:
+            self._send()
+        self._receive()
+        self._queue = self._packed = None
+
+    def _wait_for_direct(self) -> None:
+        for stream, _ in self._direct:
+            stream.synchronize()
+        self._direct.clear()
 
     def _send(self) -> None:
         torch = sys.modules["torch"]
@@ -113,6 +141,15 @@ class Downloads:
         arriving, self._arriving = self._arriving, None
         if arriving is not None:
             _complete(arriving)
+
+
+def sink_of(out: memoryview) -> Sink:
+    """Return a sink that fills a buffer."""
+
+    def put(at: int, piece: memoryview) -> None:
+        out[at : at + len(piece)] = piece
+
+    return put
 
 
 def _pin(size_bytes: int, count: int) -> list[Any]:

@@ -29,7 +29,7 @@ from .messages import (
     Message,
     Read,
     Welcome,
-    frame,
+    frame_pieces,
     socket_path,
 )
 
@@ -87,7 +87,8 @@ class Channel:
                 queue.send(request, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
                 return
         with self._reporting():
-            self._socket.sendall(frame(message))
+            for piece in frame_pieces(message):
+                self._socket.sendall(piece)
 
     def receive(self, kind: type[M]) -> M:
         """Return the next message, which must be of this kind."""

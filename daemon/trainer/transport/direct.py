@@ -1,6 +1,7 @@
 """Publish one process's tensors without staging them: the daemon asks for byte ranges as it encodes.
 
-Each of the daemon's threads reads consecutive blocks. While it encodes one, the next is on its way from the device.
+Each of the daemon's threads reads consecutive blocks. While it encodes one, the next is on its way from the device,
+unless the device copies straight into the shared memory: each thread has only one buffer there.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from ....protocol.wire.layout import BLOCK_BYTES, Role
 from ...client.schemas import PublishProgress, PublishResult
 from ..tensors.arrays import Raw, Reader
 from ..tensors.description import Export
+from ..tensors.ring import ring_of
 from ..tensors.shard import Shards
 from .channel import Channel
 from .checkpoint import plan_checkpoint
@@ -101,6 +103,8 @@ class _Block:
     """A range of a file on its way to `out`, which is known only once the daemon has asked for the range."""
 
     out: memoryview | None = None
+    is_direct: bool = False
+    """Whether a device may write to `out`."""
     early: list[tuple[int, bytes]] = field(default_factory=list)
     """The pieces that came before that, such as a header, with their offsets."""
 
@@ -109,6 +113,9 @@ class _Block:
             self.early.append((at, bytes(data)))
         else:
             self.out[at : at + len(data)] = data
+
+    def window(self, at: int, size: int) -> memoryview | _Window:
+        return self.out[at : at + size] if self.is_direct and self.out is not None else _Window(self, at, size)
 
     def send_to(self, out: memoryview) -> None:
         self.out = out
@@ -137,6 +144,7 @@ class DirectCheckpoint:
     def __init__(self, export: Export, reader: Reader, shard_bytes: int) -> None:
         planned = plan_checkpoint(export, export.specs, shard_bytes)
         self.layout = planned.layout
+        self._size_bytes = self.layout.size
         self._specs = export.specs
         self._reader = reader
         self._outputs = _Outputs(export, reader)
@@ -149,15 +157,18 @@ class DirectCheckpoint:
 
     def read_into(self, number: int, offset: int, out: memoryview) -> None:
         """Fill `out` with bytes of the layout's file `number`."""
+        ring = ring_of(out)
         if ahead := self._ahead.pop((number, offset, len(out)), None):
             block, complete = ahead
             block.send_to(out)
         else:
             if (number, offset) in self._begun:  # the daemon makes another pass
                 self._begun = {key[:2] for key in self._ahead}
-            complete = self._begin(number, offset, len(out), _Block(out))
+            is_direct = ring is None or self._size_bytes >= len(ring)  # a small model does not repay locking the ring
+            complete = self._begin(number, offset, len(out), _Block(out, is_direct))
         if complete is not None:
-            self._read_ahead(number, offset + len(out))
+            if ring is None or not ring.takes_downloads:
+                self._read_ahead(number, offset + len(out))
             complete()
 
     def _read_ahead(self, number: int, offset: int) -> None:
@@ -177,7 +188,7 @@ class DirectCheckpoint:
                 region, size = file.regions[index], min(end, ends[index]) - offset
                 if region.role is Role.TENSOR:
                     tensor, within = self._outputs.take(region.name, size), offset - (ends[index] - region.size)
-                    window = _Window(block, offset - start, size)
+                    window = block.window(offset - start, size)
                     copy_range(self._reader, region.name, tensor, self._specs[region.name], within, window)
                 else:
                     block.put(offset - start, self._contents[file.path][offset : offset + size])

@@ -22,13 +22,14 @@ write a `RUN_REQUEST` to the queue, which the encoder's kernels read without Pyt
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, ClassVar, Final
 
 import msgspec
 
 from ....protocol.ids import Counter, Digest, Ordinal
-from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage
+from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage, View
 from ....protocol.wire.manifest import Declared, Label
 from ....protocol.wire.serialization import pack
 from ...client.schemas import Problem, PublishProgress, PublishResult, TensorSums
@@ -41,6 +42,8 @@ NO_JOB: Final = "="
 
 LENGTH_BYTES: Final = 4
 MAX_MESSAGE_BYTES: Final = 2**31
+_ARRAY_32: Final = b"\xdd"  # in MessagePack
+_BIN_32: Final = b"\xc6"
 
 
 def socket_path(api_socket: Path) -> Path:
@@ -272,7 +275,8 @@ class Sealed(Message, frozen=True):
 class Commit(Message, frozen=True):
     """Asks the head to sign the version."""
 
-    parts: list[SignedPart]
+    parts: Sequence[tuple[bytes, View]]
+    """Each node's `SignedPart`."""
 
 
 Request = Hello | Describe | Await | Keep | HandOff | Publish | Filled | Begin | Join | Recover | Start | Seal | Commit
@@ -298,3 +302,13 @@ def frame(message: Message) -> bytes:
     """Encode a message with its length."""
     body = pack(message)
     return len(body).to_bytes(LENGTH_BYTES, "little") + body
+
+
+def frame_pieces(message: Message) -> list[View]:
+    """Return a frame in pieces. The reports of a `Commit`, which can have hundreds of megabytes, are not copied."""
+    if not isinstance(message, Commit):
+        return [frame(message)]
+    pieces: list[View] = [pack(Commit([]))[:-1] + _ARRAY_32 + len(message.parts).to_bytes(4, "big")]
+    for receipt, report in message.parts:
+        pieces += pack((receipt, None))[:-1] + _BIN_32 + len(report).to_bytes(4, "big"), report
+    return [sum(map(len, pieces)).to_bytes(LENGTH_BYTES, "little"), *pieces]

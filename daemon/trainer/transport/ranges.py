@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import prod
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
@@ -18,6 +19,13 @@ class Buffer(Protocol):
     def __setitem__(self, where: slice, data: memoryview, /) -> None: ...
 
 
+class Scattered(NamedTuple):
+    """A tensor whose parts are joined only at their destination."""
+
+    fill: Callable[[int, Any], None]
+    """Fills a memoryview with whole elements, from an offset in bytes."""
+
+
 def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: Buffer) -> None:
     """Fill `out` with the tensor's row-major bytes from `offset`, counted after the cast to `spec.dtype`.
 
@@ -25,6 +33,9 @@ def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, 
     """
     if isinstance(tensor, Raw):
         out[:] = memoryview(tensor.data).cast("B")[offset : offset + len(out)]
+        return
+    if isinstance(tensor, Scattered):
+        tensor.fill(offset, out)
         return
     first, skip = divmod(offset, spec.width_bytes)
     elements = _elements(tensor, first, -(-(offset + len(out)) // spec.width_bytes))
@@ -34,7 +45,12 @@ def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, 
         if low < high:
             out[low - skip : high - skip] = piece[low - at : high - at]
 
-    if reader.read(name, elements, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), put) < skip + len(out):
+    cast = Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None)
+    if isinstance(out, memoryview) and not skip and not len(out) % spec.width_bytes:
+        size = reader.read_into(name, elements, cast, out)
+    else:
+        size = reader.read(name, elements, cast, put)
+    if size < skip + len(out):
         raise BadTensorError(f"tensor {name!r} has fewer bytes than {spec} takes")
 
 

@@ -2,12 +2,15 @@
 
 import asyncio
 import os
+from types import SimpleNamespace
+from unittest import mock
 
 from daemon.single import member_of
 from support.socket_ranks import Ranks, steps
 
-from patchswarm.daemon.service.tensors import shared_memory
+from patchswarm.daemon.service.tensors import server, shared_memory
 from patchswarm.daemon.service.tensors.shared_memory import SpareMemory
+from patchswarm.daemon.trainer.transport import channel
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
@@ -25,6 +28,23 @@ async def test_the_memory_of_a_sharded_publish_is_offered_again_but_never_to_two
 
     async with member_of(head, root, site=head.config.node.site) as member:
         await asyncio.to_thread(run, member.config.local.socket)
+
+
+async def test_processes_whose_ids_the_daemon_cannot_see_get_their_own_memory_again(head, monkeypatch):
+    monkeypatch.setattr(server, "peer_credentials", lambda _: (0, os.getuid(), 0))
+    monkeypatch.setattr(shared_memory.SharedMemory, "is_worth_keeping", property(bool, lambda *_: None), raising=False)
+
+    def connect(pid):
+        with mock.patch.object(channel, "os", SimpleNamespace(**vars(os) | {"getpid": lambda: pid})):
+            return Channel(head.config.local.socket, "s", 60)
+
+    def run():
+        with connect(1) as first, connect(2) as second:
+            first.memory[0], second.memory[0] = 1, 2
+        with connect(1) as first, connect(2) as second:
+            assert (first.memory[0], second.memory[0]) == (1, 2)
+
+    await asyncio.to_thread(run)
 
 
 async def test_spare_memory_is_displaced_by_another_client_and_expires(monkeypatch):

@@ -1,0 +1,144 @@
+"""The ranks of one node read each other's shards from shared memory, and otherwise fail as they do over gloo."""
+
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from itertools import pairwise
+from unittest import mock
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+from support.rank_threads import Job, bytes_of, export_of, shard, small_slabs
+
+from patchswarm.daemon.trainer.errors import ShardedPublishError
+from patchswarm.daemon.trainer.link import Link
+from patchswarm.daemon.trainer.sharded import group, neighbours
+from patchswarm.daemon.trainer.tensors.arrays import Reader
+from patchswarm.daemon.trainer.transport.ranges import copy_range
+
+__all__ = ["small_slabs"]
+
+WHOLE = torch.arange(64 * 40.0).view(64, 40).sin()
+EXPECTED = bytes_of(export_of({"w": WHOLE}))
+
+
+def columns(nodes, whole=WHOLE, dtype="bfloat16"):
+    borders = pairwise(range(0, 41, 40 // len(nodes)))
+    return Job([export_of({"w": shard(whole, (0, 64), each)}, dtype) for each in borders], nodes)
+
+
+def gloo_share(job):
+    """Publish twice, and return how much of the second exchange has crossed gloo."""
+    for _ in range(2):
+        for counter in job.gloo_bytes, job.sent, job.supplied:
+            counter.clear()
+        assert job.run() == EXPECTED
+    return job.gloo_bytes.total() / job.sent.total()
+
+
+@pytest.mark.parametrize("nodes", [(0, 0), (0,) * 8, (0, 0, 1, 1)])
+def test_only_bytes_for_another_node_cross_gloo(nodes):
+    assert gloo_share(job := columns(nodes)) == job.between_nodes / job.sent.total()
+
+
+@pytest.mark.parametrize("step", ["bind", "connect", "accept", "offer", "attach", "memfd_create"])
+def test_two_ranks_use_gloo_if_either_cannot_share_memory(step, monkeypatch):
+    owner, first = neighbours.os if step == "memfd_create" else neighbours._Line, threading.Lock()
+    real = getattr(owner, step)
+
+    def fail_once(*arguments):
+        if first.acquire(blocking=False):
+            raise PermissionError
+        return real(*arguments)
+
+    monkeypatch.setattr(owner, step, fail_once)
+    assert gloo_share(columns((0, 0))) == 1
+
+
+def test_so_they_do_for_a_round_that_outgrows_the_outbox(monkeypatch):
+    monkeypatch.setattr(neighbours, "OUTBOX_BYTES", 400)
+    assert 0 < gloo_share(columns((0, 0))) < 1
+
+
+def test_another_process_that_connects_first_gets_nothing(monkeypatch):
+    connect = neighbours._Line.connect
+    with socket.socket(socket.AF_UNIX) as other:
+        monkeypatch.setattr(
+            neighbours._Line, "connect", lambda line, peer: line._listens or other.connect(peer) or connect(line, peer)
+        )
+        assert gloo_share(columns((0, 0))) == 1
+        assert other.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+def test_a_slab_is_joined_across_buffers_that_end_inside_its_rows():
+    job, written = columns((0,) * 4), bytearray(len(EXPECTED["w"]))
+
+    def supply(_, exchange):
+        with exchange.running():
+            for (name, offset, size), tensor, _ in exchange.sources():
+                for start, end in pairwise(min(each, size) for each in (0, 6, 30, 170, size)):
+                    out = memoryview(written)[offset + start : offset + end]
+                    copy_range(Reader(), name, tensor, job.specs[name], start, out)
+
+    assert [each.exception() for each in job.each(supply)] == [None] * 4
+    assert written == EXPECTED["w"]
+
+
+def test_the_exchange_after_a_failed_one_is_right():
+    job = columns((0, 0), whole := WHOLE.clone(), "float16")
+    whole[0, -1] = 1e6
+    assert all(job.attempt())
+    whole[0, -1] = 1
+    job.supplied.clear()
+    assert job.run() == bytes_of(export_of({"w": whole}, "float16"))
+
+
+def over_real_gloo(pool, size):
+    store = torch.distributed.HashStore()
+
+    def link(rank):
+        made = Link.__new__(Link)
+        gloo = torch.distributed.ProcessGroupGloo(store, rank, size, timedelta(seconds=60))
+        vars(made).update(rank=rank, size=size, waits_together=True, _torch=torch, _group=gloo)
+        return made
+
+    with mock.patch.object(group, "Link", side_effect=list(pool.map(link, range(size)))):
+        return [group.RankGroup(60) for _ in range(size)]
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_dead_or_late_neighbour_ends_every_call_and_what_it_reads_stays(is_dead, is_reading, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(group, "_GRACE_S", 0)
+
+    def swap(own, value):
+        peers = {0, 1, 2} - {own.rank}
+        shared, received = own.outbox(peers, 8), {peer: np.empty(8, np.uint8) for peer in peers}
+        (message := np.empty(8, np.uint8) if shared is None else shared).fill(value)
+        own.swap(dict.fromkeys(peers, message), received)
+        return received
+
+    def publish(own):
+        own.phase("encoding", lambda: swap(own, 2), list)
+
+    with ThreadPoolExecutor(3) as pool:
+        groups = over_real_gloo(pool, 3)
+        held = list(pool.map(swap, groups, [1] * 3))[1]
+        for each in groups[:: 1 + is_reading]:
+            each.release()
+        if is_dead:
+            groups[1].close()
+        else:
+            groups[0].timeout_s = groups[2].timeout_s = 0
+        errors = [each.exception(30) for each in [pool.submit(publish, own) for own in groups[::2]]]
+        assert "rank 1 died or did not answer" in str(errors[0])
+        assert isinstance(errors[1], ShardedPublishError)
+        assert not is_reading or all((each == 1).all() for each in held.values())
+        if not is_dead:
+            assert isinstance(pool.submit(publish, groups[1]).exception(30), ShardedPublishError)
