@@ -2,7 +2,8 @@
 
 The oldest incomplete patch is downloaded first, then the patch still being encoded. A chain goes to the rebuild once
 all its chunks are stored. If versions arrive faster than they download, the next reachable one is built first, so a
-slow host skips versions instead of starving.
+slow host skips versions instead of starving. A new host that rebuilds on demand first waits for the steps that
+exist by then, so that it writes its files once.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ _STEPS_WORTH: Final = 4
 _AHEAD: Final = 32
 """This many patches of a long chain are downloaded at a time, which bounds the work for each chunk."""
 
+_AWAITED_SHARE: Final = 0.5
+"""A new host puts off its first build for steps of at most this share of the model."""
+
 _FIRST_STEP_SHARE: Final = 1 / 64
 """The assumed size of an incremental patch relative to its version, until the stream has had one."""
 
@@ -68,6 +72,7 @@ class FollowedStream:
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
     passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
     stored: int = 0  # how many patches at the start of the chain were complete at the last plan
+    first_build: bytes = b""  # the latest version when a new host could first have built an earlier one
 
 
 class ChainPlanner:
@@ -111,6 +116,8 @@ class ChainPlanner:
         """Set the versions of `stream` that this host holds, as manifest digests, and start following the stream."""
         following = self.following.setdefault(stream, FollowedStream(stream))
         following.is_cramped &= held == following.held
+        if held != following.held:
+            following.first_build = b""
         following.held = held
         following.metadata_first = metadata_first
         self.plan(stream)
@@ -332,9 +339,26 @@ class ChainPlanner:
         if ready != following.route and following.aim not in {patch.target for patch in ready}:
             return
         attempts = _attempts(ready)
-        if attempts != following.announced:
+        if attempts != following.announced and not self._awaits_rest(following, following.route, len(ready)):
             following.announced = attempts
             self._emit(RouteReady(stream, ready))
+
+    def _awaits_rest(self, following: FollowedStream, route: tuple[Transition, ...], stored: int) -> bool:
+        """Whether new files wait for more patches of their chain, which could otherwise cost a second pass.
+
+        The awaited version is chosen once, so a fast trainer cannot prolong the wait.
+        """
+        if not (self.prefers_steps and following.has_room and stored < len(route)):
+            return False
+        own = self.own_record()
+        if route[0].source and (own is None or any(head.stream == following.stream for head in own.all_heads)):
+            return False
+        following.first_build = following.first_build or route[-1].target
+        manifest = self._gossip.manifests.get(following.first_build)
+        if manifest is None:
+            return False
+        rest = tuple(patch for patch in route[stored:] if patch.order <= (manifest.epoch, manifest.version))
+        return bool(rest) and self._bytes_left_of(rest) <= _AWAITED_SHARE * manifest.size
 
     def _count_stored(self, route: tuple[Transition, ...], count: int) -> int:
         """Return how many patches at the start of a chain are complete, given that `count` are."""

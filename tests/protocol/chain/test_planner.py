@@ -201,3 +201,26 @@ def test_a_host_with_part_of_a_lost_step_fetches_the_metadata_of_a_successor_tha
         head.swarm.downloader.stored(name, world.now_s)
     world.until(lambda: host.has(successor), 3)
     assert not following.passed_over
+
+
+@pytest.mark.parametrize("case", ["small steps", "large steps", "deleted steps", "each step"])
+def test_a_new_host_that_rebuilds_on_demand_builds_its_snapshot_together_with_the_steps(world, monkeypatch, case):
+    monkeypatch.setattr("patchswarm.protocol.chain.planner._AWAITED_SHARE", 0 if case == "large steps" else 1000)
+    head = world.add("head", seeds=(), uplink=2e5)
+    head.say([world.publisher.record()])
+    first, second, *_ = (world.publish(head) for _ in range(6))
+    late = world.add("late", "b")
+    planner, routes = late.swarm.downloader.planner, []
+    planner.prefers_steps, emit = case != "each step", planner._emit
+    planner._emit = lambda effect: (isinstance(effect, RouteReady) and routes.append(effect.route), emit(effect))
+    if case == "deleted steps":
+        for name in second.chunks:
+            del head.store[name]
+    world.until(lambda: first.chunks.keys() & late.store.keys(), 30)
+    for _ in range(100):  # the trainer is faster than the link
+        world.publish(head)
+        count = len(late.store) + len(first.chunks) // 2
+        world.until(lambda count=count: len(late.store) >= count, 1, strict=False)
+        if routes:
+            break
+    assert (len(routes[0]) > 6) == (case == "small steps")
