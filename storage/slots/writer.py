@@ -199,13 +199,15 @@ class SlotWriter:
             self.damage = damage.joined(self.damage)
             self.on_mismatch(damage)
 
-    def replay(self, record: Batch, *, logged: bool = False) -> None:
+    def replay(self, record: Batch, *, logged: bool = False, buffer: MappedFiles | None = None) -> None:
         """Apply changes that are already decoded, without checking the old values.
 
         Pass `logged` if they come from a log that the recorder has adopted, so that they are not recorded twice.
+        With a `WriteBuffer`, they are journaled now and reach the files when the caller flushes it.
         """
         with self._working() as mapped:
-            self._write(mapped, Batch.of(record), hashing=False, log=None if logged else self.recorder.append)
+            log = None if logged else self.recorder.append
+            self._write(buffer or mapped, Batch.of(record), hashing=False, log=log)
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
@@ -236,7 +238,7 @@ class SlotWriter:
         """Journal, write and log a batch, and hash the blocks that it completes."""
         ranges = mapped.table.places(batch.segments)
         if self.keep_old:
-            self.undo.save(batch, mapped)
+            self.undo.save(batch, self.mapped)  # a buffer may be ahead of the files, but the earliest entry wins
         else:
             self._journal_extents(ranges)
         if batch.positions is None:

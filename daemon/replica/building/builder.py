@@ -71,6 +71,9 @@ _JOURNAL_SHARE: Final = 0.5
 _CACHED_SHARE: Final = 0.25
 """A model of up to this share of the memory is assumed to stay in the page cache between two passes."""
 
+_CACHED_PATCHES: Final = 4
+"""Such a model is assumed to take this many steps before the kernel writes it back."""
+
 _log: Final = structlog.get_logger(__name__)
 
 
@@ -283,7 +286,8 @@ class VersionBuilder:
         """Begin a version, and apply a chain."""
         passes = self._passes(route, source.layout if source else Layout(()), is_begun=False)
         layout = read_layout(self._store, passes[0].patches[-1])
-        if source is None or len(passes[0].patches) == 1:
+        is_lone = len(passes[0].patches) == 1 and isinstance(source, Slot)
+        if source is None or is_lone or not passes[0].is_traced:
             return self._apply(passes, self._slots.begin(layout, source), 0, hashing=hashing)
         if not self._is_rewritten(route, source, layout):
             return self._apply(passes, self._slots.begin(source.layout, source), 0, hashing=hashing)
@@ -294,8 +298,9 @@ class VersionBuilder:
         """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes.
 
         New files need no undo journal, and the old ones stay readable. A long pending chain gets them if they fit.
+        A local base has to be copied anyway.
         """
-        if not plan(source.layout, layout, same_bytes=True).is_minor:
+        if not isinstance(source, Slot) or not plan(source.layout, layout, same_bytes=True).is_minor:
             return True
         is_long = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) > _JOURNAL_SHARE * layout.size
         return is_long and not self._is_logged(route) and self._slots.has_room_for(layout)
@@ -319,7 +324,7 @@ class VersionBuilder:
             for each in passes:
                 last, is_hashed = each.patches[-1], hashing and each is passes[-1]
                 writer.hash_with(self._hash_for(last))
-                if len(each.patches) > 1:
+                if len(each.patches) > 1 or origin is not None:
                     single = SinglePass(writer, self._store, each, self.window_bytes, self._threads, origin)
                     single.run(partial(setattr, self, "applying"), hashing=is_hashed)
                 else:
@@ -344,7 +349,8 @@ class VersionBuilder:
         """Group the patches of a chain from the layout `start` by pass over the files."""
         layouts = [read_layout(self._store, patch) for patch in route]
         most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)
-        if len(route) <= 1 or (layouts.count(layouts[0]) == len(route) and self._is_cached(route[-1])):
+        is_step = len(route) == 1 and not self._is_join(route)
+        if not route or is_step or (layouts.count(layouts[0]) == len(route) and self._is_cached(route)):
             most = 1  # planning the windows would only cost CPU time
         passes: list[Pass] = []
         is_open = False
@@ -357,13 +363,18 @@ class VersionBuilder:
                 is_open = most > 1 and len(passes) > is_begun and passes[-1].lineage.add(layout, spare_bytes)
         return passes
 
-    def _is_cached(self, patch: Transition) -> bool:
-        """Whether the files stay in memory. A host that rebuilds on demand drops their pages."""
+    def _is_join(self, route: Sequence[Transition]) -> bool:
+        """Whether a chain begins with a snapshot, or gives this host its first files."""
+        return not route[0].source or not (self._slots.slots() or self._slots.is_updating_in_place)
+
+    def _is_cached(self, route: Sequence[Transition]) -> bool:
+        """Whether the files stay in memory during a chain. A host that rebuilds on demand drops their pages."""
         if self._slots.on_demand:
             return False
         files = Files()
-        is_small = read_layout(self._store, patch).size <= _CACHED_SHARE * files.memory_bytes()
-        return is_small or files.is_in_memory(self._slots.directory)
+        is_small = read_layout(self._store, route[-1]).size <= _CACHED_SHARE * files.memory_bytes()
+        is_brief = len(route) <= _CACHED_PATCHES and not self._is_join(route)
+        return (is_small and is_brief) or files.is_in_memory(self._slots.directory)
 
     def _apply_patch(self, patch: Transition, writer: SlotWriter, applied: int, *, hashing: bool) -> None:
         self.applying = patch

@@ -1,8 +1,9 @@
 """Apply several patches in a single pass over the files. The functions block.
 
-The files are cut into *windows* that fit the page cache. A window takes its records from every patch in turn, and is
-hashed before the next one is touched. A record belongs to the window of its last byte, or to a later one if an earlier
-patch has a record there that touches one of its blocks. Each block therefore gets its patches in order.
+The files are cut into *windows* that fit the memory. A window takes its records from every patch in turn, in a
+`WriteBuffer` if the files are on a disk. It is then written and hashed before the next one is touched. A record belongs
+to the window of its last byte, or to a later one if an earlier patch has a record there that touches one of its blocks.
+Each block therefore gets its patches in order.
 
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 """
@@ -18,27 +19,32 @@ from typing import Final
 import numpy as np
 
 from ....protocol.codec.decode.batches import Batch, decode_chunk
-from ....protocol.codec.decode.chunk_index import END, FIRST, START, index_chunk
+from ....protocol.codec.decode.chunk_index import END, EVENTS, FIRST, START, TYPE, index_chunk
+from ....protocol.codec.format.record import SPARSE
 from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import BaseMismatchError
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.manifest import Transition
+from ....storage.cgroup import free_memory_bytes
 from ....storage.chunk_store import ChunkStore
 from ....storage.files import Files
 from ....storage.memory_map import prefault
 from ....storage.parallel import for_each
 from ....storage.patch.renumbering import Dropped, Lineage, Renumbered
-from ....storage.patch.spans import Numbers, runs
+from ....storage.patch.spans import Numbers, merged, runs
 from ....storage.slots.change_log import ChangeRecorder, budget_bytes
 from ....storage.slots.disk.relayout import matching_pieces
 from ....storage.slots.doubts import IN_WEIGHTS
 from ....storage.slots.partial_copy import first_blocks
+from ....storage.slots.write_buffer import WriteBuffer
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import ByteSource
 from .patch_reader import Chunk, chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
+_FREE_MEMORY_SHARE: Final = 4
+_MIN_BUFFER_BYTES: Final = 128 << 20
 
 _Copy = tuple[int, int, int, int, int]
 
@@ -48,12 +54,19 @@ def window_bytes(threads: int) -> int:
     return min(threads * _THREAD_BYTES, Files().memory_bytes() // _MEMORY_SHARE)
 
 
+def _buffer_bytes(window_bytes: int) -> int:
+    """Return the limit of a write buffer. Half of it is for blocks that await the records of a later window."""
+    return max(min(2 * window_bytes, (free_memory_bytes() or 0) // _FREE_MEMORY_SHARE), _MIN_BUFFER_BYTES)
+
+
 @dataclass(frozen=True, slots=True)
 class _Piece:
     """Some records of a chunk. `spans` are the (start, end) of the chunk's header and of each run of these records."""
 
     chunk: Chunk
     spans: tuple[tuple[int, int], ...]
+    blocks: tuple[int, ...]
+    """The first number and the end of each run of blocks that the records read or change."""
 
     def read(self) -> bytes | memoryview:
         """Return a chunk that has only these records."""
@@ -68,6 +81,11 @@ class Pass:
 
     patches: list[Transition]
     lineage: Lineage
+
+    @property
+    def is_traced(self) -> bool:
+        """Whether the lineage is complete, as `SinglePass` requires. That of a lone patch need not be."""
+        return len(self.lineage.layouts) > len(self.patches)
 
 
 class SinglePass:
@@ -93,7 +111,11 @@ class SinglePass:
         self._origin = origin
         dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
         writer.advance(self._layouts[-1])
-        self._memories = [Renumbered(writer.mapped, ids, dropped) for ids in chain.lineage.ids[1:]]
+        limit_bytes = 0 if Files().is_in_memory(writer.directory) else _buffer_bytes(window_bytes)
+        window_bytes = min(window_bytes, limit_bytes // 2) or window_bytes
+        is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
+        self._buffer = WriteBuffer(writer.mapped, limit_bytes, threads, is_blank=is_blank)
+        self._memories = [Renumbered(self._buffer, ids, dropped) for ids in chain.lineage.ids[1:]]
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
         # By block: the last window that writes to it, as far as the patches have been planned. Each dropped region
         # counts as one more block, at its negative number.
@@ -123,9 +145,12 @@ class SinglePass:
                 recorder.end_patch(patch)
             for window in range(int(self._windows.max(initial=0)) + 1):
                 self._finish_window(window, applying)
+                finished = np.flatnonzero(self._windows[: self._firsts[-1]] == window)
+                self._buffer.flush(finished)
                 if hashing:
-                    self._writer.hash_finished(np.flatnonzero(self._windows[: self._firsts[-1]] == window))
+                    self._writer.hash_finished(finished)
         finally:
+            self._buffer.close()
             logs = [log for recorder in self._recorders for log in recorder.finish()]
         if len(logs) != len(self._patches):
             kept.discard()
@@ -135,16 +160,20 @@ class SinglePass:
 
     def _finish_window(self, window: int, applying: Callable[[Transition], None]) -> None:
         if self._origin is not None:
+            places = np.array(self._copies[window], np.int64).reshape(-1, 5)[:, (0, 1, 4)]
+            self._buffer.hold(runs(*self._blocks_at(places)))
             for_each(partial(self._copy, self._origin), self._copies[window], self._threads)
         for number, patch in enumerate(self._patches):
             if pieces := self._pieces.pop((window, number), None):
                 applying(patch)
+                firsts, ends = np.array([n for piece in pieces for n in piece.blocks], np.int64).reshape(-1, 2).T
+                self._buffer.hold(runs(firsts, ends - firsts))
                 for_each(partial(self._apply, number), pieces, self._threads)
 
     def _copy(self, origin: ByteSource, piece: _Copy) -> None:
         """Copy through the mapping. The slot's watch would take a system call for another process's write."""
         file, offset, old_file, old_offset, size = piece
-        target = self._writer.mapped.writable(file)[offset : offset + size]
+        target = self._buffer.writable(file)[offset : offset + size]
         prefault(address_of(target), size)
         for at in range(0, size, BLOCK_BYTES):
             target[at : at + BLOCK_BYTES] = origin.read(old_file, old_offset + at, min(BLOCK_BYTES, size - at))
@@ -152,7 +181,7 @@ class SinglePass:
     def _apply(self, number: int, piece: _Piece) -> None:
         try:
             for batch in decode_chunk(piece.read(), self._memories[number]):
-                self._writer.replay(self._memories[number].divide(batch), logged=True)
+                self._writer.replay(self._memories[number].divide(batch), logged=True, buffer=self._buffer)
                 self._log(self._recorders[number], batch)
         except BaseMismatchError:
             self._writer.note_mismatch(IN_WEIGHTS)
@@ -185,12 +214,16 @@ class SinglePass:
             windows = np.zeros(len(index.records), np.int64)
             np.maximum.at(windows, owners[segments], self._windows[blocks])
             moved.append((blocks, windows[owners[segments]]))
+            has_changes = (index.records[:, TYPE] != SPARSE) | (index.records[:, EVENTS] > 0)
+            used_in = np.where(has_changes, windows, -1)[owners[segments]]
             edges = np.append(index.records[:, START], index.data.size)
             for window in np.unique(windows).tolist():
                 # The header counts as a chosen record. A span begins or ends wherever the choice changes.
                 changes = np.diff(np.concatenate(([True], windows == window, [False])))
                 bounds = [0, *edges[changes].tolist()]
-                self._pieces[window, number].append(_Piece(chunk, tuple(zip(bounds[::2], bounds[1::2], strict=True))))
+                spans = tuple(zip(bounds[::2], bounds[1::2], strict=True))
+                used = merged(blocks[(used_in == window) & (blocks >= 0), None] + (0, 1))
+                self._pieces[window, number].append(_Piece(chunk, spans, tuple(used.ravel().tolist())))
 
         for_each(plan, chunk_readers(self._store, patch), self._threads)
         for blocks, windows in moved:
@@ -199,7 +232,11 @@ class SinglePass:
     def _blocks_of(self, segments: Numbers) -> tuple[Numbers, Numbers]:
         """Return each pair of a segment and a block that it touches, as two arrays of numbers."""
         firsts, counts, own = segments[:, 0].copy(), np.ones(len(segments), np.int64), segments[:, 0] >= 0
-        files, offsets, sizes = self._writer.mapped.table.places(segments[own]).T
-        firsts[own] = self._firsts[files] + offsets // BLOCK_BYTES
-        counts[own] = np.where(sizes > 0, (offsets + sizes - 1) // BLOCK_BYTES - offsets // BLOCK_BYTES + 1, 0)
+        firsts[own], counts[own] = self._blocks_at(self._writer.mapped.table.places(segments[own]))
         return np.repeat(np.arange(len(segments)), counts), runs(firsts, counts)
+
+    def _blocks_at(self, places: Numbers) -> tuple[Numbers, Numbers]:
+        """Return the first block of each (file, offset, size) row, and the number of its blocks."""
+        files, offsets, sizes = places.T
+        counts = np.where(sizes > 0, (offsets + sizes - 1) // BLOCK_BYTES - offsets // BLOCK_BYTES + 1, 0)
+        return self._firsts[files] + offsets // BLOCK_BYTES, counts

@@ -1,0 +1,110 @@
+"""Keep blocks of a slot in private memory while several patches change them.
+
+The kernel writes a mapped page back whenever it likes, and the next change then dirties its whole folio again. A page
+that takes its patches here reaches the disk once, however long they take.
+"""
+
+from __future__ import annotations
+
+import mmap
+from contextlib import suppress
+from typing import Final
+
+import numpy as np
+
+from ...protocol.codec.kernels.memory import address_of
+from ...protocol.wire.layout import BLOCK_BYTES
+from ..block_table import block_table
+from ..checkpoint.mapped_files import Bytes, MappedFiles
+from ..files import Files
+from ..memory_map import prefault
+from ..parallel import for_each
+from ..patch.spans import Numbers, Spans, merged
+from .partial_copy import first_blocks
+
+_NO_RESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000)  # mmap(2); Python names it from 3.13
+
+_UNIT_BYTES: Final = 32 << 10
+"""Unchanged ranges of this size are not written."""
+
+
+class WriteBuffer(MappedFiles):
+    """Stands in for `files`, of which it holds at most `limit_bytes`. Only the blocks of the last `hold` may be used.
+
+    The files are not read if `is_blank` says that they hold only zeros. `hold`, `flush` and `close` must run alone.
+    The first two raise SlotDamagedError.
+    """
+
+    def __init__(self, files: MappedFiles, limit_bytes: int, threads: int, *, is_blank: bool) -> None:
+        super().__init__(files.directory, files.layout, Files(), writable=True)
+        self._target = files
+        self._threads = threads
+        self._blocks, self._firsts = block_table(files.layout), first_blocks(files.layout)
+        self._blank = np.full(len(self._blocks), is_blank)
+        self._held: set[int] = set()
+        self._most_blocks = 0
+        self._is_bypassed = True
+        if limit_bytes:
+            # Each block has its own addresses, and only the held ones take memory. Strict overcommit may refuse that.
+            with suppress(OSError):
+                self._memory = mmap.mmap(-1, len(self._blocks) * BLOCK_BYTES, mmap.MAP_PRIVATE | _NO_RESERVE)
+                self._data: Bytes = np.frombuffer(self._memory, np.uint8)
+                self._most_blocks = limit_bytes // BLOCK_BYTES
+                self._memory.madvise(mmap.MADV_DONTDUMP)
+                self._memory.madvise(mmap.MADV_HUGEPAGE)
+
+    def writable(self, file: int) -> Bytes:
+        """Return a whole file for writing. The result is valid until the next `hold`."""
+        if self._is_bypassed:
+            return self._target.writable(file)
+        return self._data[self._firsts[file] * BLOCK_BYTES :][: self.layout.files[file].size]
+
+    def hold(self, blocks: Numbers) -> None:
+        """Make some blocks usable, and flush others to make room. If they do not fit, writes go to the files."""
+        wanted = set(blocks.tolist())
+        self._is_bypassed = not 0 < len(wanted) <= self._most_blocks
+        if self._is_bypassed:
+            self.flush(blocks)
+            self._blank[blocks] = False
+            return
+        if (excess := len(self._held | wanted) - self._most_blocks) > 0:
+            self.flush(np.array(sorted(self._held - wanted)[-excess:]))  # the last ones are needed last
+        for_each(self._load, [block for block in sorted(wanted - self._held) if not self._blank[block]], self._threads)
+        self._held |= wanted
+
+    def flush(self, blocks: Numbers) -> None:
+        """Write the changed pages of some blocks to the files, and free their memory."""
+        held = self._held.intersection(blocks.tolist())
+        for_each(self._store, sorted(held), self._threads)
+        self._held -= held
+
+    def close(self) -> None:
+        """Free the memory, and lose what was not flushed."""
+        if self._most_blocks:
+            self._memory.madvise(mmap.MADV_DONTNEED)
+        self._held.clear()
+
+    def _load(self, block: int) -> None:
+        old = self._target.view(*self._blocks[block].tolist())
+        self._data[block * BLOCK_BYTES :][: old.size] = old
+
+    def _store(self, block: int) -> None:
+        file, offset, size = self._blocks[block].tolist()
+        old, new = self._target.view(file, offset, size), self._data[block * BLOCK_BYTES :][:size]
+        target = self._target.writable(file)[offset : offset + size]
+        if self._blank[block]:
+            prefault(address_of(target), size)
+            target[:] = new
+        else:
+            for start, end in _changed(old, new).tolist():
+                target[start:end] = new[start:end]
+        self._blank[block] = False
+        self._memory.madvise(mmap.MADV_DONTNEED, block * BLOCK_BYTES, BLOCK_BYTES)
+
+
+def _changed(old: Bytes, new: Bytes) -> Spans:
+    """Return the ranges in which two blocks differ, in whole units. The last may reach beyond their end."""
+    whole = old.size - old.size % _UNIT_BYTES
+    words = old[:whole].view(np.uint64) != new[:whole].view(np.uint64)
+    differs = np.append(words.reshape(-1, _UNIT_BYTES // 8).any(axis=1), (old[whole:] != new[whole:]).any())
+    return merged((np.flatnonzero(differs)[:, None] + (0, 1)) * _UNIT_BYTES)
