@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -83,6 +83,13 @@ class HistoryBackend(Protocol):
         """Delete a pinned copy."""
 
 
+class ExcerptBackend(Protocol):
+    """Tensors of any retained version, with or without its files."""
+
+    def open(self, stream: str, manifest: str, tensors: Collection[str]) -> AbstractAsyncContextManager[int]:
+        """Provide the descriptor of a verified safetensors file with these tensors."""
+
+
 class LifecycleBackend(Protocol):
     """The cluster's streams and their storage on this node."""
 
@@ -104,6 +111,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
     """
 
     hosts: FleetBackend
+    excerpts: ExcerptBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
 

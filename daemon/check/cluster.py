@@ -100,7 +100,7 @@ class Cluster:
             }
             words = [word for name, value in options.items() for word in (f"--{name}", value)]
             async with (
-                self._run("serve", *words, *arguments) as process,
+                self._run("serve", "--full-delta-check", *words, *arguments) as process,
                 aiohttp.ClientSession(f"http://{HOST}:{port}", headers=headers) as session,
             ):
                 host = Host(process, session, self.log, timeout_s, self._show)

@@ -27,6 +27,7 @@ from .schemas import (
     Backlog,
     ClusterStreams,
     Doubt,
+    ExcerptRequest,
     HoldRequest,
     LeaseInfo,
     LeaseRequest,
@@ -199,6 +200,12 @@ def relative_deltas() -> Iterator[None]:
 def sums(stream: str, number: int | None) -> ApiCall[TensorSums]:
     """The signed element sums of a version."""
     return ApiCall("GET", stream_path(stream, "sums"), TensorSums, {"version": number})
+
+
+def excerpt(stream: str, manifest: str, names: Collection[str]) -> ApiCall[bytes]:
+    """Some tensors of a version as one safetensors file, for which nothing is rebuilt."""
+    request = ExcerptRequest(manifest=manifest, tensors=sorted(names))
+    return ApiCall("POST", stream_path(stream, "excerpt"), bytes, body=request)
 
 
 def backlog(stream: str, start: int | None) -> ApiCall[Backlog]:

@@ -96,6 +96,13 @@ class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
     """The bits of one term's element, for packed and complex tensors. In all others, it has the dtype's size."""
 
 
+class ExcerptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of POST …/excerpt."""
+
+    manifest: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})+$", max_length=64)]
+    tensors: list[str]
+
+
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Body of POST …/rollback."""
 

@@ -398,8 +398,11 @@ class Gateway(Section, frozen=True):
         Seconds, _doc("A trainer's pause ends this long after its last call, if it does not resume.")
     ] = 300.0
     delta_check: Annotated[
-        bool, _doc("Compare an engine's first delta with its own full reload, and reload the modules that differ.")
+        bool, _doc("Compare an engine's first delta with its own reload, and reload the modules that differ.")
     ] = True
+    full_delta_check: Annotated[
+        bool, _doc("Reload the whole model for that comparison, instead of one layer of each kind.")
+    ] = False
     verify_period_s: Annotated[
         Seconds, _doc("Seconds within which every element in the engine is compared with its version; 0 for never.")
     ] = 3600.0

@@ -172,6 +172,7 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         pending=any(each.pending for each in every),
         check=any(each.check for each in every),
         kinds=tuple(kind for each in every for kind in each.kinds),
+        layers=tuple(layer for each in every for layer in each.layers),
         findings=tuple(found for each in every for found in each.findings),
         starved=any(each.starved for each in every),
         checked=sum(each.checked for each in every),

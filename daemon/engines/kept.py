@@ -25,7 +25,21 @@ from .placement.layout import Checkpoint
 from .placement.tracing import Axis, Placement
 
 
-class KeptCopy:
+class LinkedFile:
+    """A checkpoint folder for one open safetensors file. Both last as long as this object."""
+
+    def __init__(self, descriptor: int) -> None:
+        """Take over the descriptor. Raises OSError."""
+        weakref.finalize(self, os.close, descriptor)
+        self.folder = tempfile.mkdtemp(prefix="patchswarm-kept-")
+        weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
+        protection = contextlib.ExitStack()
+        protection.enter_context(protected(Path(self.folder)))
+        weakref.finalize(self, protection.close)
+        Path(self.folder, "model.safetensors").symlink_to(f"/proc/self/fd/{descriptor}")
+
+
+class KeptCopy(LinkedFile):
     """Some tensors of a checkpoint. They have placements like a model's, so that the same code patches them."""
 
     def __init__(self, checkpoint: Checkpoint, names: Collection[str]) -> None:
@@ -43,18 +57,12 @@ class KeptCopy:
             header[name] = {"dtype": DTYPE_NAMES[dtype], "shape": shape, "data_offsets": span}
         text = json.dumps(header).encode()
         text += b" " * (-len(text) % 8)
-        self.folder = tempfile.mkdtemp(prefix="patchswarm-kept-")
-        weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
-        protection = contextlib.ExitStack()
-        protection.enter_context(protected(Path(self.folder)))
-        weakref.finalize(self, protection.close)
         descriptor = os.memfd_create("patchswarm-kept", os.MFD_CLOEXEC)
-        weakref.finalize(self, os.close, descriptor)
+        super().__init__(descriptor)
         with os.fdopen(descriptor, "wb", closefd=False) as file:
             file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)
             for name in self.placements:
                 file.write(checkpoint[name].reshape(-1).view(torch.uint8).numpy().data)
-        Path(self.folder, "model.safetensors").symlink_to(f"/proc/self/fd/{descriptor}")
         body = torch.frombuffer(mmap.mmap(descriptor, 0), dtype=torch.uint8)[LENGTH_BYTES + len(text) :]
         self.parameters = {
             _parameter(dtype): body[: size_bytes // dtype.itemsize * dtype.itemsize].view(dtype)

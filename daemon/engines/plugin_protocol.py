@@ -94,6 +94,19 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     """Fetch steps instead of values, and reply with the sums that prove them. Only for workers that are `relative`."""
     timeout_s: float = 600.0
     """How long the daemon may take to build the delta."""
+    full_check: bool = False
+    """Ask for the delta check even if a sample of the layers has passed it."""
+
+
+class Sample(msgspec.Struct, frozen=True, tag=True):
+    """Prepare to check the staged delta on some layers. The gateway repeats this while the reply is `pending`.
+
+    Without `layers`, the worker chooses its own. With those of all ranks, it gets their tensors. An error leaves the
+    delta staged for a full comparison.
+    """
+
+    manifest: str
+    layers: tuple[str, ...] | None = None
 
 
 class Commit(msgspec.Struct, frozen=True, tag=True):
@@ -106,6 +119,8 @@ class Commit(msgspec.Struct, frozen=True, tag=True):
     """Reload everything afterwards, and compare the two results."""
     sliced: bool = False
     """Leave the calibration after that reload to `Continue`."""
+    sampled: bool = False
+    """With `check`, reload only what `Sample` has prepared. A difference is then an error."""
 
 
 class Verify(msgspec.Struct, frozen=True, tag=True):
@@ -154,6 +169,7 @@ Command = (
     | Loaded
     | Continue
     | Stage
+    | Sample
     | Commit
     | Verify
     | Compare
@@ -269,6 +285,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The staged delta needs the delta check: no similar one has been compared with a full reload."""
     kinds: tuple[str, ...] = ()
     """With `check`, all kinds of change in that delta."""
+    layers: tuple[str, ...] = ()
+    """After `Sample`, the sample's name prefixes in the checkpoint. They have `compared` of `elements` bytes."""
     findings: tuple[Findings, ...] = ()
     """Of the target and its drafts, when `holdings` are requested. An older plugin sends none."""
     stale: tuple[str, ...] = ()

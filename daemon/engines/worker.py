@@ -15,7 +15,7 @@ import msgspec
 import torch
 
 from ..client import calls
-from ..client.connection import DaemonAddress, read_json
+from ..client.connection import DESCRIPTOR, DaemonAddress, read_json
 from ..client.daemon_address import find_daemon
 from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
@@ -27,7 +27,9 @@ from .checks import comparison as checking
 from .checks import holdings
 from .checks.comparison import Comparison
 from .checks.delta_check import DeltaCheck, derived_tensors, is_scratch, stale_modules
+from .checks.layer_sample import LayerKinds, LayerSample
 from .checks.reload_check import Destination, Marks, Origin, destinations
+from .kept import LinkedFile
 from .placement.formula import Derivation
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
@@ -53,6 +55,7 @@ from .plugin_protocol import (
     Loaded,
     Reload,
     Reply,
+    Sample,
     Stage,
     Verify,
 )
@@ -98,6 +101,15 @@ class _Staged:
     needs_files: str = ""
 
 
+@dataclass
+class _Sampling:
+    """The preparation of a staged delta's check."""
+
+    layers: LayerSample | None = None
+    excerpt: Future[LinkedFile | None] | None = None
+    """The layers' tensors, unless the delta was staged with the version's files."""
+
+
 class Worker(ABC):
     """One rank's update state. A subclass connects it to an engine."""
 
@@ -135,6 +147,10 @@ class Worker(ABC):
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
+        self._sampling: _Sampling | None = None
+        self._kinds: LayerKinds | None = None
+        """Found ahead of the first delta, so that it does not wait for them."""
+        self._full_check = False
         self._relative: RelativeMap | str = UNPREPARED
         """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
         self._is_patient = True
@@ -147,7 +163,7 @@ class Worker(ABC):
         self._disputed: tuple[str, ...] = ()
         """The tensors that differed from the files. Until the sums have decided, the worker takes no delta."""
         self._job: Job[Reply] | None = None
-        self._spent: _Staged | None = None
+        self._spent: object = None
         """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
@@ -200,7 +216,7 @@ class Worker(ABC):
     def forget(self, *, discarded: bool = False) -> None:
         """Note that the weights are no longer a known version. `discarded`: they were released or overwritten."""
         self._abandon()
-        self._manifest, self._staging = "", None
+        self._manifest, self._staging, self._sampling = "", None, None
         self._relative, self._summing = UNPREPARED, None
         self._clearing, self._disputed = None, ()
         if discarded:
@@ -262,7 +278,7 @@ class Worker(ABC):
                 raise UpdateRefusedError(f"{FORBIDDEN}: {self.forbidden}", kind=ErrorKind.UPDATES_FORBIDDEN)
             if self.refusal:
                 raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
-        if not isinstance(command, Describe | Continue | ClearDoubt):
+        if not isinstance(command, Describe | Continue | ClearDoubt | Sample):
             self._abandon()
         if self._disputed and not isinstance(command, Describe | Compare | ClearDoubt):
             self.forget()
@@ -295,6 +311,8 @@ class Worker(ABC):
                 return self._loaded(command)
             case Stage():
                 return self._stage(command)
+            case Sample():
+                return self._sample(command)
             case Commit():
                 return self._commit(command)
             case Verify(path):
@@ -412,6 +430,9 @@ class Worker(ABC):
                     self._check = DeltaCheck(self.model, weights, self.identity, self._warm)
                     self._widened = False
                 causes, in_parts = weights.repacked_by_cause(), self.reloads_parts()
+                if sliced and in_parts and self._check.may_sample and not self._check.has_passed:
+                    with contextlib.suppress(Exception):  # `Sample` tries again, and reports the cause
+                        self._kinds = LayerKinds(self.model, weights, self.kv_addresses)
                 with aside():
                     weights.compile()
                     self._findings = self._check.report()
@@ -426,7 +447,7 @@ class Worker(ABC):
             self._manifest, self._calibrated, self._relative = manifest, True, relative
             return msgspec.structs.replace(self._describe(), calibrated=True)
 
-        self._calibrated = False
+        self._calibrated, self._kinds = False, None
         reply = self._start(work, sliced=sliced and _looks_loaded(weights, checkpoint))
         self._manifest = manifest
         return reply
@@ -488,7 +509,7 @@ class Worker(ABC):
         sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         if not changed:  # as when a trainer starts: a check would cover no tensor, and cost a reload
             return _Staged(writes, sample, [], set(), changed, set(), (), lambda: None, relative, branches)
-        uncompared = check.uncompared(changed, reload=bool(reloaded))
+        uncompared = check.uncompared(changed, reload=bool(reloaded), full=self._full_check)
         kinds = tuple(check.kinds(changed, reload=bool(reloaded))) if uncompared else ()
         derivations = [each for each in weights.derivations(changed | reloaded) if each not in branches]
         refresh = self.plan_refresh()
@@ -512,6 +533,7 @@ class Worker(ABC):
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
+            self._sampling, self._full_check = None, command.full_check
             self._retry_until_s = time.monotonic() + _RETRY_S * self._is_patient
             self._staging = command, self._begin_staging(self._map, self._check, command)
         future = self._staging[1]
@@ -546,22 +568,64 @@ class Worker(ABC):
         self._is_patient = not isinstance(error, _TRANSIENT)
         return False
 
+    def _sample(self, command: Sample) -> Reply:
+        weights, staging = self._map, self._staging
+        staged = staging[1].result(0) if staging and staging[0].manifest == command.manifest else None
+        if weights is None or self._check is None or staging is None or not isinstance(staged, _Staged):
+            raise UpdateRefusedError("this delta is not staged")
+        if not self.reloads_parts():
+            raise UpdateRefusedError("the engine reloads only whole checkpoints")
+        if not self._check.may_sample:
+            raise UpdateRefusedError("an earlier comparison has failed")
+        if self.starved or staged.branches:
+            raise UpdateRefusedError("the workers must calibrate again")
+        sampling = self._sampling = self._sampling or _Sampling()
+
+        def choose() -> Reply:
+            if self._kinds is None or not self._kinds.is_current():
+                self._kinds = LayerKinds(self.model, weights, self.kv_addresses)
+            with aside():
+                layers = LayerSample(self._kinds, staged.changed)
+            sampling.layers = layers
+            return Reply()
+
+        if sampling.layers is None:
+            self._job = self._job or Job(choose)
+            self._advance()
+        if (layers := sampling.layers) is None:
+            return Reply(pending=True, reading=True)
+        if command.layers is not None:
+            if sampling.excerpt is None:
+                layers.add(command.layers)
+                sampling.excerpt = self._thread.submit(_fetch_excerpt, staging[0], layers.tensors)
+            if not sampling.excerpt.done():
+                return Reply(pending=True)
+            sampling.excerpt.result()
+        size_bytes, total_bytes = layers.sizes()
+        return Reply(layers=tuple(sorted(layers.prefixes)), compared=size_bytes, elements=total_bytes)
+
     def _commit(self, command: Commit) -> Reply:
         staging, self._staging = self._staging, None
+        sampling, self._sampling = self._sampling, None
+        self._kinds = None if command.check or command.reload else self._kinds
+        in_full = command.check and not command.sampled
         if self._map is None or self._check is None or staging is None or staging[0].manifest != command.manifest:
             raise UpdateRefusedError("this delta is not staged")
         staged, path = staging[1].result(), staging[0].path
-        if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (command.check and not path):
+        if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (in_full and not path):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
         if staged.branches and not (command.reload and path):
             raise UpdateRefusedError("this delta's new scales need a reload from the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
         stays_as_kept = self._loaded_as_kept and staged.relative is self._relative and not (command.reload and path)
-        self._loaded_as_kept, self._clearing = command.check or stays_as_kept, None
+        self._loaded_as_kept, self._clearing = in_full or stays_as_kept, None
         self._manifest, self._relative = "", UNPREPARED
         calibrate = partial(self._calibrate, self._map, sliced=command.sliced, keep=staging[0].keep, after_delta=True)
-        if not command.check:
-            self._apply(self._map, staged, path, reload=command.reload)
+        if not in_full:
+            if command.check:
+                self._apply_and_compare(self._map, self._check, staged, path, sampling, reload=command.reload)
+            else:
+                self._apply(self._map, staged, path, reload=command.reload)
             if staged.changed and not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
             if command.reload and path:
@@ -569,12 +633,12 @@ class Worker(ABC):
                 self._widened |= self._map.may_patch_more(staged.reloaded, checkpoint)
                 if self._probe_again(self._map) or self._widened or staged.branches:
                     return calibrate(checkpoint, command.manifest, lambda: None)
-            self._manifest, self._spent = command.manifest, None if command.reload else staged
+            self._manifest, self._spent = command.manifest, sampling or (None if command.reload else staged)
             self._relative = staged.relative
             if summing and staged.movement:  # after an absolute delta, the pass starts again
                 summing[1].result().move(staged.movement)
                 self._summing = summing
-            return self._describe()
+            return msgspec.structs.replace(self._describe(), calibrated=command.check)
         with contextlib.ExitStack() as reading:
             try:
                 derived = derived_tensors(self.model, self._map)
@@ -591,6 +655,42 @@ class Worker(ABC):
         record = partial(self._check.record, staged.uncompared, differing, derived)
         self._probe_again(self._map)
         return calibrate(self.open(path), command.manifest, record)
+
+    def _apply_and_compare(
+        self,
+        weights: WeightMap,
+        check: DeltaCheck,
+        staged: _Staged,
+        path: str,
+        sampling: _Sampling | None,
+        *,
+        reload: bool,
+    ) -> None:
+        """Apply a delta, and raise unless a reload of the sample then leaves every tensor of the model as it is."""
+        if sampling is None or sampling.layers is None or sampling.excerpt is None:
+            raise UpdateRefusedError("this delta's check has no sample")
+        layers, excerpt = sampling.layers, sampling.excerpt.result(0)
+        folder, names = excerpt.folder if excerpt else path, layers.tensors
+        try:
+            try:
+                before, single = layers.kinds.checksums()
+                self._apply(weights, staged, path, reload=reload)
+                patched = fingerprints(self.model, self.kv_addresses)
+            finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
+                with self.changing(), self.reloading(folder, names, staged.changed):
+                    self.reload(folder, names)
+            reloaded = fingerprints(self.model, self.kv_addresses)
+            differing = {".".join(filter(None, key)) for key, _ in patched.items() ^ reloaded.items()}
+            _refuse(name for name in names for each in weights.direct.get(name, ()) if each.parameter in differing)
+            weights.parameters(layers.kinds.parameters)  # raises if the reload has changed a layout
+            odd = layers.exception(before, patched, single)
+            if stale := stale_modules(patched, reloaded) or (odd and {odd}):
+                raise UpdateRefusedError(f"the delta check found that a delta may leave {min(stale)!r} stale")  # noqa: TRY301
+        except Exception:
+            check.distrust_samples()
+            raise
+        check.record(staged.uncompared, (), layers.kinds.derived, full=False)
+        self._findings = check.report()
 
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
@@ -727,6 +827,24 @@ def _fetch(command: Stage) -> Delta:
             answer.read()
     call = calls.delta(command.stream, command.start, command.end, command.after_doubts, relative=command.relative)
     return fetch_delta(daemon, call, command.timeout_s, command.max_bytes)
+
+
+def _fetch_excerpt(command: Stage, names: set[str]) -> LinkedFile | None:
+    if command.path:
+        return None
+    daemon, descriptors = DaemonAddress(find_daemon(hint=command.socket), ""), list[int]()
+    call = calls.excerpt(command.stream, command.manifest, names)
+    request = partial(daemon.exchange, call.method, call.path, body=call.body, timeout_s=command.timeout_s)
+    try:
+        with request(descriptors=descriptors) as answer:
+            if DESCRIPTOR in answer.headers:
+                answer.read()
+    finally:
+        files = list(map(LinkedFile, descriptors))
+    if not files:  # a copy for each rank might not fit in memory
+        raise UpdateRefusedError("the connection to the daemon cannot pass a file")
+    MappedCheckpoint(files[0].folder)  # a security module may forbid this, which must show before the pause
+    return files[0]
 
 
 def _fetch_sums(command: CompareSums) -> TensorSums:

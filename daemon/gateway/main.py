@@ -60,6 +60,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         update=section.update,
         hold=None if section.hold == "none" else section.hold,
         delta_check=section.delta_check,
+        full_delta_check=section.full_delta_check,
         verify_period_s=section.verify_period_s,
         access=Access.of(section),
         wait_on_update_calls=section.update_calls == "wait",

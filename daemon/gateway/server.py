@@ -132,7 +132,9 @@ class GatewayConfig:
     wait_on_update_calls: bool = False
     pause_timeout_s: float = 300.0
     delta_check: bool = True
-    """Compare the first delta with a full reload."""
+    """Compare the first delta with a reload."""
+    full_delta_check: bool = field(default=False, kw_only=True)
+    """That reload takes the whole model, and no sample of its layers."""
     verify_period_s: float = 3600.0
     """Time within which every element in the engine is compared with its version; 0 for never."""
     grace_s: float = 25.0
@@ -290,7 +292,8 @@ async def _leader(
     )
     tasks = await stack.enter_async_context(_tasks())
     daemon = config.links.root / SOCKET if config.links else config.socket
-    loader = Loader(engine, config.update, daemon, config.load_timeout_s, delta_check=config.delta_check)
+    checks = {"delta_check": config.delta_check, "full_delta_check": config.full_delta_check}
+    loader = Loader(engine, config.update, daemon, config.load_timeout_s, **checks)
     loader.shared_check.ask = client._vouches  # noqa: SLF001
     updater = updater_type(
         engine,

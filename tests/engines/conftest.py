@@ -89,6 +89,8 @@ ARGUMENTS |= {"vllm-vision": "--logprobs-mode processed_logprobs --trust-request
 FP32 = '--hf-overrides {"head_dtype":"float32","moe_router_dtype":"float32"}'
 ARGUMENTS |= {f"vllm-{name}-fp32-family": FP32 for name in ("deepseek_v3", "vision")}
 ARGUMENTS |= {f"{name}-quantized": "" for name in ("vllm-mixed", "vllm-nvfp4", "sglang-fp8")}
+ARGUMENTS |= dict.fromkeys(("vllm-deep", "sglang-deep", "vllm-deep-59-hiding", "vllm-deep-23-hiding"), "")
+ARGUMENTS |= {"vllm-moe-tp2-deep": "--tensor-parallel-size 2"}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
@@ -97,7 +99,9 @@ VLLM_REPLICAS = {
 }
 RESTARTED = ("family", "draft")
 """Setups whose engine starts on `final` for the oracle, and then on `first`."""
-KERNELS = ("requantizing", "caching")
+SAMPLED = ("family", "draft", "quantized", "parallel")
+"""Setups whose delta check takes a sample, although that is most of a tiny model."""
+KERNELS = ("requantizing", "caching", "hiding")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
@@ -107,7 +111,7 @@ NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_tu
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py"]
 NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
-collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py"]
+collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py", "test_layer_sample.py"]
 
 
 def pytest_generate_tests(metafunc):
@@ -188,7 +192,8 @@ def write_checkpoints(folder, setup):
             "final": pytest.importorskip("real_engines.families").write_family(folder / "final", setup.split("-")[1])
         }
     else:
-        paths = {"final": models.write_model(folder / "final", moe="moe" in setup)}
+        layers = 60 if "deep" in setup else models.LAYERS
+        paths = {"final": models.write_model(folder / "final", moe="moe" in setup, layers=layers)}
         paths["other"] = models.write_model(folder / "other", moe="moe" in setup, seed=1)
     paths["middle"] = models.write_step(paths["final"], folder / "middle", seed=2)
     paths["first"] = models.write_step(paths["middle"], folder / "first", seed=3)
@@ -243,7 +248,9 @@ def real_engine(tmp_path_factory):
                     environment["SLOW_RELOAD"] = str(folder / "slow-reload")
                 if "mtp" in setup:
                     environment |= {"MTP_TEST_DRAFT": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0"}
-                if setup.endswith(KERNELS):
+                if setup.endswith("hiding"):
+                    environment |= {"FP8_TEST_KERNEL": "caching", "FP8_TEST_LAYER": f".{setup.split('-')[2]}."}
+                elif setup.endswith(KERNELS):
                     environment["FP8_TEST_KERNEL"] = setup.split("-")[1]
                 engine = stack.enter_context(RealEngine(setup.split("-")[0], checkpoints.final, folder, **options))
                 fresh = first_output(engine, setup)
@@ -326,8 +333,10 @@ class Rig:
 
 
 @pytest.fixture
-async def rig(setup, started, head, tmp_path):
+async def rig(setup, started, head, tmp_path, monkeypatch):
     """A gateway whose engine serves a checkpoint other than the one that it started with, as version 1."""
+    if setup.endswith(SAMPLED):
+        monkeypatch.setattr("patchswarm.daemon.gateway.update.loader._MAX_SAMPLE_SHARE", 1)
     async with contextlib.AsyncExitStack() as stack:
         if started is None:
             checkpoints = write_checkpoints(tmp_path, setup)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
@@ -14,6 +15,7 @@ from aiohttp import web
 
 from ....protocol.wire.file_digest import file_digests
 from ....protocol.wire.layout import Layout, Role
+from ...client.connection import DESCRIPTOR
 from ...client.errors import (
     AmbiguousTensorError,
     InvalidRequestError,
@@ -25,7 +27,7 @@ from ...client.errors import (
     UnknownVersionError,
     UnsatisfiableRangeError,
 )
-from ...client.schemas import FileInfo, FileList, TensorInfo, TensorList
+from ...client.schemas import ExcerptRequest, FileInfo, FileList, TensorInfo, TensorList
 from ...runtime.threads import Reserved
 from ..backend import LocalService, OpenVersion
 from ..ranges import serve_span, strong_etag
@@ -36,6 +38,7 @@ from .streams import STREAM
 BYTES: Final = "application/octet-stream"
 VERSION: Final = STREAM + "/versions/{version}"
 _KEPT_INDEXES: Final = 2
+_MAX_NAMES_BYTES: Final = 16 << 20
 _DAMAGED: Final = "the slot is damaged: 'patchswarm verify --repair' repairs it"
 _LISTING_PROBLEMS: Final = (UnknownStreamError, UnknownVersionError, InvalidRequestError)
 _BYTES_PROBLEMS: Final = (*_LISTING_PROBLEMS, UnsatisfiableRangeError, PreconditionFailedError, StorageFailedError)
@@ -126,7 +129,28 @@ class FileEndpoints:
                 media=BYTES,
                 problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
             ),
+            Endpoint(
+                "POST",
+                STREAM + "/excerpt",
+                "Some tensors of a version as safetensors, made without a rebuild",
+                self.excerpt,
+                Nothing,
+                ExcerptRequest,
+                media=BYTES,
+                problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
+                max_body_bytes=_MAX_NAMES_BYTES,
+            ),
         )
+
+    async def excerpt(self, call: Call[Nothing, ExcerptRequest]) -> web.StreamResponse:
+        """POST …/excerpt. The answer begins when the file is made."""
+        request, body, never = call.request, call.body, threading.Event()
+        async with self._service.excerpts.open(call.stream, body.manifest, body.tensors) as file:
+            response = web.StreamResponse(headers={DESCRIPTOR: "1"})
+            if DESCRIPTOR in request.headers and await self._sender.share(request, response, file, never):
+                return response
+            etag = strong_etag(body.manifest, "excerpt", *body.tensors)
+            return await serve_span(request, self._sender, Span(file, 0, os.fstat(file).st_size), etag, {}, never)
 
     async def files(self, call: Call[Nothing, Nothing]) -> FileList:
         """GET …/files."""

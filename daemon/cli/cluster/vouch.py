@@ -25,7 +25,7 @@ _witness = click.argument("witness", shell_complete=completers.nodes)
 def vouch() -> None:
     """Trust some hosts' delta checks, so that others skip theirs.
 
-    An engine checks its first deltas against a full reload. Once a trusted host, a witness, has passed that check,
+    An engine checks its first deltas against a reload. Once a trusted host, a witness, has passed that check,
     engines of the same kind skip it.
     """
 

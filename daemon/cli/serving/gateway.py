@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 _ENGINES = ("sglang", "vllm", "openai", "none")
 
 # The sections of the help that `serve` has too.
-UPDATES: Final = "--hold --update --commit-mode --drain --delta-check --verify-period --restart-percent"
+UPDATES: Final = (
+    "--hold --update --commit-mode --drain --delta-check --full-delta-check --verify-period --restart-percent"
+)
 REQUESTS: Final = "--prefix-cache --prefix-cache-age --not-ready-status --update-calls"
 ACCESS: Final = "--token-file --control-from --tls-cert --tls-key"
 TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
@@ -66,7 +68,13 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
 @click.option(
     "--delta-check/--no-delta-check",
     default=None,
-    help="Compare an engine's first deltas with its own full reload, which makes those updates slow.  [default: on]",
+    help="Compare an engine's first deltas with its own reload of one layer of each kind.  [default: on]",
+)
+@click.option(
+    "--full-delta-check",
+    is_flag=True,
+    default=None,
+    help="Reload the whole model for that comparison, which makes those updates slow.",
 )
 @click.option(
     "--verify-period",

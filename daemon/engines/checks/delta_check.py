@@ -3,6 +3,8 @@
 A model or kernel may derive tensors from its weights in a way that no trace shows. So a delta is followed by a full
 reload, and every held tensor must be the same after both. If one differs, later updates reload the nearest enclosing
 module that was patched, and the next delta is compared again. The reloaded part grows until the comparison passes.
+
+Usually only a `LayerSample` is reloaded. A sample can only pass: after any difference, full reloads decide.
 """
 
 from __future__ import annotations
@@ -44,6 +46,9 @@ class _Findings(msgspec.Struct):
     """Modules whose weights are reloaded, so that the engine recomputes the tensors of those in `stale`."""
     derived: set[tuple[str, str]] = set()
     """The derived tensors that existed when a comparison passed."""
+    sampled: set[str] = set()
+    """The kinds in `compared` that have passed only on a sample of the layers."""
+    sample_failed: bool = False
 
 
 def is_scratch(key: Key) -> bool:
@@ -65,7 +70,7 @@ def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int]) -> se
     }
     if stale:
         names = ", ".join(".".join(filter(None, key)) for key in sorted(stale)[:5])
-        _log.warning("patchswarm: a delta left %s different from a full reload", names)
+        _log.warning("patchswarm: a delta left %s different from a reload", names)
     return {key.module for key in stale}
 
 
@@ -106,10 +111,21 @@ class DeltaCheck:
         """The modules that patching alone leaves different from a full reload."""
         return sorted(self._findings.stale)
 
-    def uncompared(self, tensors: Collection[str], *, reload: bool) -> set[str]:
-        """Return the kinds of change in a delta that no comparison has covered. The first step always has one."""
+    @property
+    def may_sample(self) -> bool:
+        """Whether no comparison has failed."""
+        return not (self._findings.stale or self._findings.sample_failed)
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether any comparison has passed."""
+        return bool(self._findings.compared)
+
+    def uncompared(self, tensors: Collection[str], *, reload: bool, full: bool = False) -> set[str]:
+        """Return the kinds of change in a delta that no comparison, or no `full` one, has covered."""
+        compared = self._findings.compared - self._findings.sampled if full else self._findings.compared
         kinds = self._name_kinds(tensors, self._deriving(tensors), reload=reload)
-        return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
+        return kinds - compared or (kinds if self.has_new_caches() else set())
 
     def kinds(self, tensors: Collection[str], *, reload: bool) -> set[str]:
         """Return all kinds of change in a delta, also those that need no comparison as far as this rank knows."""
@@ -117,7 +133,8 @@ class DeltaCheck:
 
     def report(self) -> Findings:
         """Return the findings for other hosts. A pass counts only if the engine had filled its caches before it."""
-        if self._file is None:
+        is_undecided = self._findings.sample_failed and not (self._findings.compared or self._findings.stale)
+        if self._file is None or is_undecided:  # without a key, no vouch applies
             return Findings("")
         found, tensors = self._findings, self._kinds.keys() | self._vectors.keys()
         kinds: dict[str, bool] = {}
@@ -155,7 +172,15 @@ class DeltaCheck:
         unseen = self._warm - self._findings.derived
         return bool(unseen and unseen & derived_tensors(self._model, self._weights))
 
-    def record(self, kinds: Collection[str], differing: Collection[str], derived: set[tuple[str, str]]) -> None:
+    def distrust_samples(self) -> None:
+        """Record that a sample differed or could not be reloaded, which voids all that has passed."""
+        self._findings.sample_failed = True
+        self._findings.compared.clear()
+        self.record((), (), set())
+
+    def record(
+        self, kinds: Collection[str], differing: Collection[str], derived: set[tuple[str, str]], *, full: bool = True
+    ) -> None:
         """Record a comparison, given the modules that differed and the derived tensors before the delta."""
         if differing:
             patched = {
@@ -175,9 +200,12 @@ class DeltaCheck:
             if (derived & self._warm) - self._findings.derived:
                 self._findings.compared.clear()
             self._findings.compared.update(kinds)
+            (self._findings.sampled.difference_update if full else self._findings.sampled.update)(kinds)
             self._findings.derived |= derived
         # Replicas and hosts may share the file. A pass here must not erase what another one found stale.
-        if self._file and (differing or _read(self._file).reloaded <= self._findings.reloaded):
+        saved = _read(self._file) if self._file else _Findings()
+        is_news = saved.reloaded <= self._findings.reloaded and (full or not saved.sample_failed)
+        if self._file and (differing or is_news):
             self._save(self._file)
 
     def _save(self, file: Path) -> None:

@@ -6,17 +6,21 @@ import contextlib
 import functools
 import itertools
 import operator
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, TypeVar
 
 import numpy as np
 import torch
 
+from .sums.plan import ReadPlan, ReadPlans
 from .tensor_search import Key, attributes, has_data, search
-from .tracing import Indices, extent
+from .tracing import Axis, Indices, extent
+
+K = TypeVar("K")
 
 _WORDS: Final = 1 << 20
-_HELPER_DEPTH: Final = 8
+_WORD_PLAN: Final = ReadPlans([ReadPlan((Axis(1, 1, 16),), 64, 64)]).code
+HELPER_DEPTH: Final = 8
 """Kernels keep tensors in helper objects, as in `quant_method.moe_kernel.fused_experts`."""
 
 
@@ -30,7 +34,7 @@ def held_tensors(model: torch.nn.Module, depth: int = 0) -> dict[Key, torch.Tens
 
 def reachable_tensors(model: torch.nn.Module) -> Iterator[tuple[Key, torch.Tensor]]:
     """Yield every tensor that the delta check compares. Keys can repeat."""
-    return search(model, _HELPER_DEPTH, shared=True)
+    return search(model, HELPER_DEPTH, shared=True)
 
 
 def fingerprints(model: torch.nn.Module, unmapped: range = range(0)) -> dict[Key, int]:
@@ -38,35 +42,49 @@ def fingerprints(model: torch.nn.Module, unmapped: range = range(0)) -> dict[Key
 
     Tensors at the `unmapped` addresses are left out.
     """
+    return checksums(each for each in reachable_tensors(model) if each[1].data_ptr() not in unmapped)
+
+
+def checksums(tensors: Iterable[tuple[K, torch.Tensor]]) -> dict[K, int]:
+    """Return one checksum for the tensors of each key."""
     views, sums = [], {}
     factors = functools.cache(_factors)  # a tensor that outlived the call could pin memory of the KV cache
     with torch.no_grad():
-        for key, tensor in reachable_tensors(model):
-            if tensor.data_ptr() in unmapped:
-                continue
+        for key, tensor in tensors:
             view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
             views.append((key, view))
             if view not in sums:
-                sums[view] = _checksum(tensor.data, factors(tensor.device))
+                sums[view] = _checksum(tensor.data, factors)
     known: dict[tuple[Any, ...], int] = {}
     for device in {view[0] for view in sums}:
         here = [view for view in sums if view[0] == device]
         numbers = iter(torch.cat([sums[view] for view in here]).tolist())
         known |= {view: hash(tuple(itertools.islice(numbers, len(sums[view])))) for view in here}
-    totals: dict[Key, int] = {}
+    totals: dict[K, int] = {}
     for key, view in views:  # a sum does not depend on the order of a set
         totals[key] = totals.get(key, 0) + known[view]
     return totals
 
 
-def _checksum(tensor: torch.Tensor, factors: torch.Tensor) -> torch.Tensor:
+def _checksum(tensor: torch.Tensor, factors: Callable[[torch.device], torch.Tensor]) -> torch.Tensor:
     """Sum the 32-bit words with random 63-bit factors. Two contents collide with a chance of about 2**-31."""
     dense = tensor if extent(tensor) == tensor.numel() else tensor.contiguous()
     data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+    if data.device.type == "cpu" and data.numel() % 8 == 0:
+        return _host_checksum(data)
     if data.numel() % 4 == 0 and data.storage_offset() % 4 == 0:
         data = data.view(torch.int32)
-    sums = [(part * factors[: part.numel()]).sum() for part in torch.split(data, _WORDS)]
+    sums = [(part * factors(data.device)[: part.numel()]).sum() for part in torch.split(data, _WORDS)]
     return torch.stack(sums)
+
+
+def _host_checksum(data: torch.Tensor) -> torch.Tensor:
+    """Sum 64-bit words as verification does, which is several times faster than torch on a CPU."""
+    from .sums import numba_kernel  # brings numba
+
+    total, work = np.zeros(1, np.uint64), np.array([[2 * data.data_ptr(), 0, 0, 0, data.numel() // 8, 64, 0]])
+    numba_kernel.add_sums(work, _WORD_PLAN, total)
+    return torch.from_numpy(total.view(np.int64))
 
 
 def _factors(device: torch.device) -> torch.Tensor:

@@ -14,7 +14,7 @@ import logging
 import re
 import weakref
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from types import (
     BuiltinMethodType,
     CellType,
@@ -65,7 +65,20 @@ def search(model: torch.nn.Module, depth: int, *, shared: bool = False) -> Itera
     With `shared`, class attributes and modules outside the model are searched too.
     """
     modules = dict(model.named_modules())
-    seen: dict[int, object] = {id(module): module for module in modules.values()}  # held, so that no ID is reused
+    return references(modules, modules.values(), depth, shared=shared, only_tensors=True)
+
+
+def references(
+    modules: Mapping[str, torch.nn.Module],
+    every: Iterable[torch.nn.Module],
+    depth: int,
+    *,
+    shared: bool,
+    only_tensors: bool = False,
+) -> Iterator[tuple[Key, Any]]:
+    """Yield all values that `search` passes on its way from some modules. It enters no other of `every` module."""
+    seen: dict[int, object] = {id(module): module for module in every}  # held, so that no ID is reused
+    most_seen = len(seen) + _MAX_OBJECTS
     queue = deque((name, "", module, depth) for name, module in modules.items())
     caches: set[int] = set()
     allowance = _MAX_REFERENCES
@@ -75,6 +88,8 @@ def search(model: torch.nn.Module, depth: int, *, shared: bool = False) -> Itera
         for name, value in itertools.chain(members, [("__class__", type(owner))] if shared else []):
             allowance -= bool(prefix)
             kind = type(value)
+            if not (only_tensors or issubclass(kind, torch.Tensor)):
+                yield Key(module, prefix + name), value
             if kind in _ATOMS or not (levels or issubclass(kind, torch.Tensor)):
                 continue
             if _REQUEST_STATE.search(name):
@@ -87,7 +102,7 @@ def search(model: torch.nn.Module, depth: int, *, shared: bool = False) -> Itera
             if levels and wanted and id(value) not in seen and _may_hold(value):
                 seen[id(value)] = value
                 queue.append((module, f"{prefix}{name}.", value, levels - 1))
-        if allowance < 0 or len(seen) > len(modules) + _MAX_OBJECTS:
+        if allowance < 0 or len(seen) > most_seen:
             _log.warning("patchswarm: the search for tensors ended at %s.%s; the rest is not checked", module, prefix)
             return
 

@@ -7,7 +7,7 @@ import contextlib
 import time
 import uuid
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal
@@ -29,6 +29,7 @@ from ...engines.plugin_protocol import (
     LayoutInfo,
     Loaded,
     Reply,
+    Sample,
     Stage,
     Verify,
 )
@@ -53,6 +54,8 @@ _log: Final = structlog.get_logger(__name__)
 CHECK_REASON: Final = "the delta check compares this update with a full reload"
 _MAX_DELTA_SHARE: Final = 0.25
 """In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
+_MAX_SAMPLE_SHARE: Final = 0.5
+"""The delta check reloads the whole model in place of a larger sample, which would save little."""
 _SMALL_DELTA_BYTES: Final = 1 << 20
 _POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 1.0
@@ -93,9 +96,11 @@ class LoadPlan:
     keep_cache: bool = False
     """Running requests can keep their KV cache."""
     check: bool = False
-    """The delta is followed by a full reload, and the workers compare the two results."""
+    """The delta is followed by a reload, and the workers compare the two results."""
     relative: bool = False
     """The delta has steps instead of values, and the signed sums have proven the result."""
+    sample: float = 0.0
+    """The share of the model that the check reloads, or 0 if it takes no sample."""
 
 
 class Loader:
@@ -109,9 +114,13 @@ class Loader:
         timeout_s: float = 600.0,
         *,
         delta_check: bool = True,
+        full_delta_check: bool = False,
     ) -> None:
         self.mode = mode
         self._delta_check = delta_check
+        self._full_check = full_delta_check
+        self._may_sample = not full_delta_check
+        """False after a sample's reload has failed, which may have ended the engine before it could remember that."""
         self.shared_check = SharedCheck()
         self._engine = engine
         address = find_daemon(socket)
@@ -276,7 +285,7 @@ class Loader:
         except (EngineAnswerError, EngineRefusedError) as error:
             self.files_reason = error.args[0]
             return None
-        if plan.check:
+        if plan.check and not plan.sample:
             self.files_reason = CHECK_REASON
         elif plan.reload and not relative:
             self.files_reason = plan.reason
@@ -305,7 +314,12 @@ class Loader:
 
     async def apply_delta(self, load: Load, plan: LoadPlan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
-        replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
+        command = Commit(load.applied.manifest, plan.reload, plan.check, self._sliced, sampled=bool(plan.sample))
+        try:
+            replies = await self._engine.call_plugin(command)
+        except EngineError:
+            self._may_sample &= not plan.sample
+            raise
         self._note_load(replies)
         self.took_values = not plan.relative
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
@@ -452,19 +466,9 @@ class Loader:
             keep=self.on_demand or relative,
             relative=relative,
             timeout_s=limit_s,
+            full_check=self._full_check,
         )
-        began_s = read_s = time.monotonic()
-        while True:
-            replies = await self._engine.call_plugin(command)
-            if not any(reply.pending for reply in replies):
-                break
-            now_s = time.monotonic()
-            if now_s - began_s > limit_s:
-                raise EngineAnswerError(f"the workers did not prepare it within {limit_s:.5g} s")
-            if any(reply.reading for reply in replies):  # or each of hundreds of slices would wait longer than the last
-                read_s = now_s
-            # An RPC that waited would stop generation.
-            await asyncio.sleep(min(_POLL_S + (now_s - read_s) / 20, _MAX_POLL_S))
+        replies = await self._repeat(command, limit_s)
         if relative and (mismatched := await self._prove(replies)):
             raise WeightsDifferError(
                 f"tensor {mismatched[0]!r} in the engine differs from version {command.start}: "
@@ -473,14 +477,42 @@ class Loader:
         if reason := next((reply.needs_files for reply in replies if reply.needs_files), ""):
             raise EngineAnswerError(reason)
         check = self._delta_check and any(reply.check for reply in replies)
-        if check:
+        if check and not self._full_check:  # a vouch may rest on a sample
             await self.update_layout()  # the workers' findings come with it, and must be current
             check = self.layout_due or not await self.shared_check.covers(replies)
+        sample = await self._sample(command) if check and self._may_sample and (relative or load.path) else 0.0
+        plan = LoadPlan("delta", "the engine has the plugin", check=check, relative=relative, sample=sample)
         if repacked := max(reply.repacked for reply in replies):
-            reason = f"{repacked} tensors that the engine repacks are reloaded"
-            return LoadPlan("delta", reason, reload=True, check=check, relative=relative)
-        keep_cache = not check and all(reply.text_only for reply in replies)
-        return LoadPlan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check, relative=relative)
+            return replace(plan, reason=f"{repacked} tensors that the engine repacks are reloaded", reload=True)
+        return replace(plan, keep_cache=not check and all(reply.text_only for reply in replies))
+
+    async def _sample(self, staged: Stage) -> float:
+        """Have all ranks prepare one sample for the delta check. Return its share of the model, or 0 for none."""
+        try:
+            replies = await self._repeat(Sample(staged.manifest), staged.timeout_s)
+            if 0 < _share(replies) <= _MAX_SAMPLE_SHARE:
+                layers = tuple(sorted({layer for reply in replies for layer in reply.layers}))
+                return _share(await self._repeat(Sample(staged.manifest, layers), staged.timeout_s))
+            reason = f"a sample would have {_share(replies):.0%} of it"
+        except (EngineAnswerError, EngineRefusedError) as error:  # as from an older plugin or daemon
+            reason = error.args[0]
+        _log.info("the delta check needs the whole model", reason=reason)
+        return 0.0
+
+    async def _repeat(self, command: Stage | Sample, limit_s: float) -> list[Reply]:
+        """Send a command until no reply is pending."""
+        began_s = read_s = time.monotonic()
+        while True:
+            replies = await self._engine.call_plugin(command)
+            if not any(reply.pending for reply in replies):
+                return replies
+            now_s = time.monotonic()
+            if now_s - began_s > limit_s:
+                raise EngineAnswerError(f"the workers did not prepare it within {limit_s:.5g} s")
+            if any(reply.reading for reply in replies):  # or each of hundreds of slices would wait longer than the last
+                read_s = now_s
+            # An RPC that waited would stop generation.
+            await asyncio.sleep(min(_POLL_S + (now_s - read_s) / 20, _MAX_POLL_S))
 
     async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
         """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""
@@ -519,6 +551,10 @@ class Loader:
                 f"version {load.applied.version} cannot be loaded as adapter {load.adapter}: {problem}",
                 remedy="publish the adapter with publish_model",
             )
+
+
+def _share(sampled: list[Reply]) -> float:
+    return sum(reply.compared for reply in sampled) / max(sum(reply.elements for reply in sampled), 1)
 
 
 def _restart_on(load: Load) -> str:

@@ -48,6 +48,7 @@ _log: Final = structlog.get_logger(__name__)
 
 LOADS: Final = (False, False, True)
 """For each attempt at a load, whether it also aborts the running requests and clears the caches."""
+_RARE: Final = ("relative", "files_reason", "checked_share")
 
 
 class PutOffError(Exception):
@@ -68,11 +69,13 @@ class MoveInfo(msgspec.Struct, frozen=True):
     reason: str = ""
     prepared_s: float = 0.0
     checked: bool = False
-    """The delta was compared with a full reload, which the pause includes."""
+    """The delta was compared with a reload, which the pause includes."""
     relative: bool = False
     """The delta had steps instead of values, and was checked against the signed sums."""
     files_reason: str = ""
     """Why the update needed the files, on a host that rebuilds them on demand."""
+    checked_share: float = 0.0
+    """The share of the model's bytes that the delta check reloaded."""
 
 
 class VersionSwitch:
@@ -142,6 +145,7 @@ class VersionSwitch:
                     method=plan.method,
                     reason=plan.reason,
                     checked=plan.check,
+                    checked_share=plan.sample or float(plan.check),
                     relative=plan.relative,
                     files_reason=stream.files_reason if follower.on_demand else "",
                 )
@@ -164,15 +168,16 @@ class VersionSwitch:
         """Log a finished update, and keep its report for the status."""
         self.reports.append(report)
         fields = {name: getattr(report, name) for name in ("stream", "version", "method", "reason")}
-        rare = {name: value for name in ("relative", "files_reason") if (value := getattr(report, name))}
+        rare = {name: value for name in _RARE if (value := getattr(report, name))}
         _log.info("moved", **fields, paused_s=round(report.paused_s, 3), **rare)
 
     def _reloaded_share(self, plan: LoadPlan) -> float:
         """Return how much of the model a plan reloads at most. Half is a guess, for a plugin that does not say."""
-        if plan.method == "full" or plan.check:
+        if plan.method == "full" or (plan.check and not plan.sample):
             return 1.0
         layout = self._loader.layout
-        return plan.reload * (1 - layout.patched_bytes / max(layout.total_bytes, 1) if layout else 0.5)
+        repacked = 1 - layout.patched_bytes / max(layout.total_bytes, 1) if layout else 0.5
+        return min(plan.reload * repacked + plan.sample, 1.0)
 
     async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> LoadPlan | None:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
@@ -323,7 +328,8 @@ class VersionSwitch:
                 failure = error
                 break  # the bytes may have changed while they were read
             return load, plan, attempt, doubts
-        self._gate.dispatch(Lost(load.stream, f"loading version {version.version} failed: {failure}"))
+        why = f"loading version {version.version} failed: {failure}"
+        self._gate.dispatch(Lost(load.stream, why, flush=isinstance(failure, FilesDifferError)))
         raise failure
 
     async def _calibrate(self, version: VersionInfo, holds: contextlib.AsyncExitStack) -> None:
@@ -346,5 +352,6 @@ def _loading(plan: LoadPlan, load: Load) -> contextlib.AbstractContextManager[No
     if plan.method == "full":
         return logged("reloading all weights", reason=plan.reason)
     if plan.check:
-        return logged("checking a delta against a full reload, so that later deltas can be trusted")
+        reload = "a reload of some layers" if plan.sample else "a full reload"
+        return logged(f"checking a delta against {reload}, so that later deltas can be trusted")
     return logged("loading an adapter" if load.adapter else "applying a delta", quiet_s=USUALLY_BRIEF_S)

@@ -108,7 +108,7 @@ class EngineApi:
         loop.call_at(at_s, carry_out)
 
     def _duration_s(self, what: str, command: plugin.Command | None) -> float:
-        is_checked = isinstance(command, plugin.Commit) and command.check
+        is_checked = isinstance(command, plugin.Commit) and command.check and not command.sampled
         if is_checked or what in {"Reload", "reload_weights", "/update_weights_from_disk"}:
             return self._world.scenario.reload_s
         if what.endswith("/load_lora_adapter"):

@@ -35,6 +35,7 @@ class Rank:
         self._calibrating: bool | None = None
         """While a calibration is unfinished, whether it prepares for relative deltas."""
         self._staged: tuple[plugin.Stage, tuple[Damage, ...]] | None = None
+        self._sampled: plugin.Stage | None = None
         self._pass = ""
         self._mismatched: tuple[Damage, ...] = ()
 
@@ -115,6 +116,8 @@ class Rank:
                 return self._calibrate(sliced=True)
             case plugin.Stage():
                 return self._stage(command)
+            case plugin.Sample():
+                return self._sample(command)
             case plugin.Commit():
                 self._commit(command)
             case plugin.Compare(path) | plugin.Verify(path):
@@ -172,6 +175,17 @@ class Rank:
             self._staged = command, () if command.relative else daemon.values(end).damage
         return Reply(text_only=True, check=not self._checked, repacked=int(self._world.scenario.repacks))
 
+    def _sample(self, command: plugin.Sample) -> Reply:
+        if self._staged is None or self._staged[0].manifest != command.manifest:
+            raise RankError("this delta is not staged")
+        if not self._world.shows("samples", 0.9):
+            raise RankError("the engine reloads only whole checkpoints")
+        if command.layers is not None:
+            if not (self._staged[0].path or self._daemon.is_up):
+                raise RankError("no daemon answers")
+            self._sampled = self._staged[0]
+        return Reply(layers=("",), compared=1, elements=20)
+
     def _commit(self, command: plugin.Commit) -> None:
         if self._staged is None or self._staged[0].manifest != command.manifest:
             raise RankError("this delta is not staged")
@@ -180,13 +194,17 @@ class Rank:
         if self._write_fails():
             raise RankError("out of memory")
         self.weights = Weights(stage.end, tuple(dict.fromkeys(self.weights.damage + damage)))
-        if stage.path and (command.check or self._world.shows("notices damage", 0.3)):  # a sample can miss it
-            files = self.read(stage.path)
+        in_full = command.check and not command.sampled
+        if (in_full and not stage.path) or (command.sampled and self._sampled != stage):
+            self._world.fail("lease", "a delta check has neither the files nor a sample")
+        if (stage.path or command.sampled) and (in_full or self._world.shows("notices damage", 0.3)):
+            files = self.read(stage.path) if stage.path else Weights(stage.end)
             differs = self._differs(files)
-            self.weights = files if command.check else self.weights
+            self.weights = files if in_full else self.weights
             if differs:
                 raise RankError(f"a tensor {plugin.DIFFERS}")
         self._world.reached["delta that reloads tensors"] += command.reload
+        self._world.reached["delta check on a sample"] += command.sampled
         self._checked |= command.check
         self.manifest, self._relative = command.manifest, stage.keep and (was_relative or bool(stage.path))
         self._world.reached["relative delta" if stage.relative else "absolute delta"] += 1

@@ -13,7 +13,7 @@ from .scenario import Scenario, Trouble
 ROOT: Final = "/nonexistent"
 """Most versions have no real files, and the gateway takes a missing folder for an empty checkpoint."""
 
-Quirk = Literal["calibrates on", "stages on", "notices damage"]
+Quirk = Literal["calibrates on", "stages on", "notices damage", "samples"]
 
 
 class ViolationError(Exception):

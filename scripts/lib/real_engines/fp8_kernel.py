@@ -4,7 +4,7 @@ Only the multiplication is replaced. vLLM still reads the quantization config, a
 
 $FP8_TEST_KERNEL adds a habit of GPU kernels. With "requantizing", the weights pass through vLLM's own conversion to
 DeepGEMM's power-of-two scales. With "caching", the kernel copies them into a closure at its first call, until
-the next reload.
+the next reload. $FP8_TEST_LAYER limits that to the modules whose names contain it.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ def register() -> None:
         def process_weights_after_loading(self, layer: Any) -> None:
             super().process_weights_after_loading(layer)
             self.copy: Callable[[], torch.Tensor] | None = None
+            self.prefix = layer.prefix
             if habit == "requantizing":
                 utilities.requant_weight_ue8m0_inplace(layer.weight.data, layer.weight_scale_inv.data)
 
         def apply_block_scaled_mm(self, **operands: torch.Tensor) -> torch.Tensor:
-            if habit == "caching" and self.copy is None:
+            if habit == "caching" and self.copy is None and os.environ.get("FP8_TEST_LAYER", "") in self.prefix:
                 copy = operands["B"].data.clone()
                 self.copy = lambda: copy
             weight = operands["B"] if self.copy is None else self.copy()

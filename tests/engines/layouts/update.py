@@ -35,8 +35,8 @@ from .cases import Case
 def run(engine, case, folder, stream, socket):
     """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check.
 
-    Last, take a relative delta without files, and verify the result against the signed sums. A second engine, whose
-    probes run out of memory, reloads 3.
+    Last, take a relative delta without files, check it on a sample of the layers, and verify it against the signed
+    sums. A second engine, whose probes run out of memory, reloads 3.
     """
     paths = {version: folder / str(version) for version in (1, 2, 3)}
     worker = engine.start(paths[3])
@@ -78,11 +78,14 @@ def run(engine, case, folder, stream, socket):
         ends = {"start": end - 1, "start_manifest": delta.start_manifest, "end": end, "manifest": delta.manifest}
         how = {"path": "" if relative else str(paths[end]), "keep": check or relative, "relative": relative}
         staged = call(commands.Stage(attempt="", socket=socket, stream=stream, **ends, **how))
+        if sampled := relative and worker.reloads_parts() and not result["stale"]:
+            call(commands.Sample(delta.manifest, call(commands.Sample(delta.manifest)).layers))
+        commit = commands.Commit(delta.manifest, staged.repacked > 0, check or sampled, sampled=sampled)
         with (
             mock.patch.object(worker, "reload", wraps=worker.reload) as reload,
             mock.patch.object(safetensors, "safe_open", wraps=safetensors.safe_open) as opened,
         ):
-            result["stale"] = call(commands.Commit(delta.manifest, staged.repacked > 0, check)).stale
+            result["stale"] = call(commit).stale
         result["reads_whole_files"] |= opened.called and not check
         if check:
             result["reload_keeps_tokens"] = _has_tokens(worker.model)

@@ -38,11 +38,12 @@ from . import engine_trainer
 
 SHARE: Final = 0.002
 WARM_UP_STEPS: Final = 2
-"""Their first update builds a copy of the model, and our first ones are compared with a full reload."""
+"""Their first update builds a copy of the model, and our first ones are compared with a reload of some layers."""
 
 _REST_S: Final = 3.0
 """The time between two steps, in which background work counts too, and vLLM's worker stops spinning."""
 _HOST_MEMORY: Final = "host memory without the page cache, GB"
+_FIRST: Final = ("first token, s", "host CPU until then, s", "pause, s", "reloaded", "rebuilt")
 _TIMEOUT_S: Final = 1800.0
 
 Figures = dict[str, float]
@@ -85,6 +86,7 @@ class _Side:
     host_pid: int
     update: Callable[[int], dict[str, Any]]
     pause_s: Callable[[], float]
+    first_check: Callable[[], Figures] = dict
     settled_s: float = 0.0
     """When the first version has left the page cache."""
 
@@ -113,6 +115,12 @@ def _memory_bytes(pid: int) -> int:
     """Return the memory of a process and its descendants that no file on a disk backs."""
     text = "".join(Path(f"/proc/{each}/smaps_rollup").read_text() for each in _family(pid))
     return sum(map(int, re.findall(r"Pss_(?:Anon|Shmem): +(\d+)", text))) << 10
+
+
+def _cpu_s(pid: int) -> float:
+    """Return the CPU time of a process and its descendants."""
+    stats = (Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split() for each in _family(pid))
+    return sum(int(each[11]) + int(each[12]) for each in stats) / os.sysconf("SC_CLK_TCK")
 
 
 def _theirs(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
@@ -159,8 +167,14 @@ def _ours(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
     def pause_s() -> float:
         return float(_call(f"{url}/patchswarm/status")["moves"][-1]["paused_s"])
 
+    def first_check() -> Figures:
+        move = _call(f"{url}/patchswarm/status")["moves"][-1]
+        if not move["checked"]:
+            raise SystemExit(f"the first update had no delta check: {move}")
+        return {"reloaded": move["checked_share"], "rebuilt": float(bool(move["files_reason"]))}
+
     settled_s = time.monotonic() + IDLE_S + RETENTION_S
-    return _Side(trainer, [Meter.of(head)], head.home, url, serve.pid, update, pause_s, settled_s)
+    return _Side(trainer, [Meter.of(head)], head.home, url, serve.pid, update, pause_s, first_check, settled_s)
 
 
 def _step(side: _Side, number: int) -> tuple[Figures, object]:
@@ -170,10 +184,11 @@ def _step(side: _Side, number: int) -> tuple[Figures, object]:
         return sum(each.read().cpu_s for each in meters), sum(each.written_bytes() for each in meters)
 
     side.trainer.do("step")
-    (cpu_s, written), began_s = used(), time.monotonic()
+    (cpu_s, written), host_s, began_s = used(), _cpu_s(side.host_pid), time.monotonic()
     figures = {"patch, MB": side.trainer.do("publish") / 1e6, "publish, s": time.monotonic() - began_s}
     logprobs = _logprobs(side.url, side.update(number))
     figures["first token, s"] = time.monotonic() - began_s
+    figures["host CPU until then, s"] = _cpu_s(side.host_pid) - host_s
     began_s = time.monotonic()
     _logprobs(side.url, {})
     figures["a token alone, s"] = time.monotonic() - began_s
@@ -197,9 +212,10 @@ def _measure(side: _Side, rounds: int, *, settle: bool) -> tuple[Figures, list[o
             os.sync()  # the model's first copies
         row, logprobs = _step(side, number)
         print(f"step {number}:", "; ".join(f"{name} {value:.2f}" for name, value in row.items()), flush=True)
-        rows.append(row)
+        rows.append(row | (side.first_check() if number == 1 else {}))
         answers.append(logprobs)
-    figures = {name: statistics.median(row[name] for row in rows[WARM_UP_STEPS:]) for name in rows[0]}
+    figures = {name: statistics.median(row[name] for row in rows[WARM_UP_STEPS:]) for name in rows[-1]}
+    figures |= {f"first update: {name}": rows[0].get(name, 0.0) for name in _FIRST}
     figures["slowest first token, s"] = max(row["first token, s"] for row in rows[WARM_UP_STEPS:])
     for name in "trainer CPU, s", "written, MB":  # a median would hide periodic work
         figures[name] = statistics.fmean(row[name] for row in rows[WARM_UP_STEPS:])
@@ -239,9 +255,12 @@ def engine(kind: str, size_bytes: int, rounds: int, disk: Path, say: Callable[[s
         say(f"{kind}, sparse_disk: {name}", theirs[name])
         say(f"{kind}, patchswarm: {name}", ours[name])
     limits = {"first token, s": 0.5, "publish, s": 1, "trainer CPU, s": 1, "pause, s": 0.25, "patch, MB": 0.25}
+    limits["first update: first token, s"] = 1
     added = [each[_HOST_MEMORY] - theirs["of that before any step, GB"] for each in (ours, theirs)]
     return [
         *(Target(f"{kind}: {n.split(',')[0]} / theirs", ours[n] / theirs[n], limits[n], unit="x") for n in limits),
+        Target(f"{kind}: first update: reloaded", ours["first update: reloaded"], 0.1, unit=" models"),
+        Target(f"{kind}: first update: rebuilt", ours["first update: rebuilt"], 0, unit=" models"),
         Target(f"{kind}: added host memory / theirs", added[0] / max(added[1], 1e-3), 0.25, unit="x"),
         Target(f"{kind}: trainer memory", 1e9 * ours["trainer memory, GB"] / size_bytes, 1.3, unit=" models"),
         Target(f"{kind}: written per step", 1e6 * ours["written, MB"] / size_bytes, 0.02, unit=" models"),

@@ -1,0 +1,35 @@
+"""The delta check of a 60-layer model on a host that rebuilds on demand. Run this with scripts/test_engines."""
+
+import pytest
+
+from .test_on_demand import member, slot_files, verify  # noqa: F401
+
+
+class TestHealthy:
+    SETUPS = ("deep",)
+
+    async def test_the_first_update_reloads_a_few_layers_and_rebuilds_nothing(self, rig, member):  # noqa: F811
+        assert await rig.output(2) != rig.fresh
+        before, report = slot_files(member), await rig.update(rig.checkpoints.final)
+        assert (report.method, report.loads, report.checked, report.files_reason) == ("delta", 1, True, ""), report
+        assert (report.checked_share < 0.1, slot_files(member) == before) == (True, True), report
+        assert await rig.output(3) == rig.fresh
+        assert not (await rig.update(rig.checkpoints.first)).checked
+        assert await verify(rig)
+        print(report)
+
+
+class TestOneFaultyLayer:
+    SETUPS = ("hiding",)
+
+    @pytest.mark.usefixtures("member")
+    async def test_its_hidden_copy_is_never_served(self, rig, setup):
+        module = f"model.layers.{setup.split('-')[2]}.mlp.down_proj"
+        await rig.output(2)
+        assert f"may leave {module!r} stale" in await rig.update(rig.checkpoints.final)
+        await rig.until(lambda status: status.applied and status.applied.version == 3 and not status.last_error)
+        assert await rig.output(3) == rig.fresh
+        for version, checkpoint in enumerate((rig.checkpoints.middle, rig.checkpoints.final) * 2, 4):
+            assert (await rig.update(checkpoint)).method == "delta"
+            assert (await rig.output(version) == rig.fresh) == (checkpoint == rig.checkpoints.final)
+        assert module in rig.gateway.status.stale_modules
