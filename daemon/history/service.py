@@ -101,6 +101,7 @@ class History:
         async with self._changing:
             wanted, pinned = await self.find(stream, version)
             label, replica = label or f"rollback to {version}", self._replicas[stream]
+            await replica.apply_pending("a rollback")
             if result := await self._step_back(
                 wanted, label, await local_copies(replica, await self._pinned_files(stream))
             ):

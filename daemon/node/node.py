@@ -438,7 +438,7 @@ class Node:
             self._witness.follow(made),
             Bootstrap(made, self.driver).run(),
         ]
-        if made.on_demand:
+        if made.on_demand or slots.prefers_one:
             jobs.append(made.rebuilds.run())
         if self._key is not None:
             anchors = Snapshots(
@@ -490,6 +490,7 @@ class Node:
         return stream in self._anchors and await self._anchors[stream].give_way()
 
     async def _before_publish(self, stream: str) -> None:
+        await self.replica(stream).apply_pending("a publish from one process")
         has_base = False
         if stream in self._anchors:
             with contextlib.suppress(StorageError, ProtocolError, OSError):  # its own task reports that

@@ -29,6 +29,7 @@ from ..config.schema import Storage
 from ..config.units import format_size
 from ..replica.building.builder import DECODED_PER_PATCH_BYTE
 from ..replica.building.patch_reader import chunk_names
+from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import stored_recipe, synced_elsewhere, uncounted
@@ -66,7 +67,7 @@ class BaselinePlacement:
 
     # -- what restores it -----------------------------------------------------------------------------------
 
-    async def chain(self, current: Slot) -> Recipe | None:
+    async def chain(self, current: Slot | PendingVersion) -> Recipe | None:
         """Return how this disk gives a version without its slot."""
         driver, stream, deadline_s = self._context.driver, current.stream, time.monotonic() + _COUNT_S
         while uncounted(driver, stream) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- no event tells of it

@@ -44,6 +44,7 @@ from ...storage.slots.manager import Slot
 from ...storage.space import Reservation
 from ..config.schema import Stream
 from ..replica.building.patch_reader import read_digests, read_layout
+from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import STEPS_SHARE
@@ -241,6 +242,10 @@ class Snapshots:
         """Make what is due. False when it has to wait for a publish or for peers."""
         replica = self._replica
         await self._bases.lend()
+        if (tip := replica.pending.tip()) and (old := replica.pending.base()) and not self._is_busy():
+            if reason := await self._why_files(tip, old):
+                replica.rebuilds.want_files(reason)
+            return True
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()
             if current is None or self._is_busy():
@@ -257,19 +262,7 @@ class Snapshots:
         for base in due_renewals(current.order, swarm.gossip.routes(replica.stream), by_number=by_number):
             self._renew(base, current)
         await self._replace_lost_base()
-        routes = self._context.driver.view.entry_patches(replica.stream)
-        held = self._held_by_users()
-        has_users = held is None or not held.isdisjoint((b"", *registered_bases(routes)))
-        due = due_anchors(
-            current.manifest,
-            current.version,
-            routes,
-            frozen=self._next_start(current, held),
-            spare_bytes=0 if has_users else int(STEPS_SHARE * current.layout.size),
-            anchor_every=self._options.anchor_every,
-            full_every=self._options.full_every,
-            by_number=by_number,
-        )
+        due = self._due(current, current.layout.size)
         is_lost = self._is_chain_lost(has_chain=bool(recipe or await self.baseline.chain(current)))
         if is_lost or await self.baseline.is_short(current):
             due.insert(0, await self._chain_start(current))
@@ -281,6 +274,34 @@ class Snapshots:
                 return False  # the rest is decided again for the next version
             await self._make(anchor, current)
         return self._chain_lost_s is None
+
+    def _due(self, latest: Slot | PendingVersion, size_bytes: int) -> list[Anchor]:
+        driver, held = self._context.driver, self._held_by_users()
+        routes = driver.view.entry_patches(latest.stream)
+        has_users = held is None or not held.isdisjoint((b"", *registered_bases(routes)))
+        return due_anchors(
+            latest.manifest,
+            latest.version,
+            routes,
+            frozen=self._next_start(latest, held) if isinstance(latest, Slot) else None,
+            spare_bytes=0 if has_users else int(STEPS_SHARE * size_bytes),
+            anchor_every=self._options.anchor_every,
+            full_every=self._options.full_every,
+            by_number=driver.swarm.has_old_followers(latest.stream),
+        )
+
+    async def _why_files(self, tip: PendingVersion, old: Slot) -> str:
+        """Return which work needs the files of a pending version, if any. The ranks make the ordinary snapshots."""
+        if await self.baseline.chain(tip) is None:
+            return "no snapshot could restore them"
+        if await self.baseline.is_short(old):
+            return "the disk is tight"
+        swarm, due = self._context.driver.swarm, self._due(tip, tip.size_bytes)
+        by_number = swarm.has_old_followers(tip.stream)
+        renewals = due_renewals(tip.order, swarm.gossip.routes(tip.stream), by_number=by_number)
+        if renewals or any(each.source for each in due):
+            return "hosts with the base need a shorter chain"
+        return "a snapshot lacks room" if due and await self.baseline.lacks(old, tip.size_bytes) else ""
 
     async def _replace_lost_base(self) -> None:
         """Make a snapshot of the oldest version in a slot that could only be rebuilt from a base that is gone."""

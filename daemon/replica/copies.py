@@ -96,6 +96,9 @@ def copies_elsewhere(swarm: Swarm, stream: str, target: bytes) -> Iterator[Copy]
         distance = Distance.SITE if record.site == site else Distance.FAR
         yield from _copy_of(record, stream, distance)
     yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
+    if (own := swarm.gossip.nodes.get(swarm.node)) and swarm.node in swarm.gossip.publishers():
+        pending = (head for head in own.all_heads if head.stream == stream and head not in own.block_heads)
+        yield from (Copy(head.manifest, Distance.SHARES) for head in pending)  # it is the only trainer node
     sharded = (each for each in swarm.gossip.routes(stream) if len(each.parts) > 1)
     if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
         return

@@ -4,6 +4,10 @@ Invariants: only a local reader, a long chain, a full disk or a step that needs 
 does. A rebuild that has begun is finished even if its reader has gone, and none begins for a reader that has gone. A
 version that a reader has waited for stays in its slot until that reader has had its turn.
 
+A host works like this by its configuration. A head that is the only node of a sharded trainer does so from `defer`
+until `want_files`, because its publishes compare with the share. Its readers thus find a head that rebuilds at each
+step.
+
 Locking: everything runs on the event loop. `run` takes no lock, so steps are committed during a rebuild or a lease.
 """
 
@@ -21,7 +25,7 @@ import structlog
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest, short
-from ...protocol.wire.manifest import Transition
+from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotsBusyError, StorageError
 from ...storage.files import Files
@@ -104,6 +108,9 @@ class OnDemand:
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
         self._lacked_space = False
+        self._is_committing = False
+        self._wanted = "the daemon started" if slots.prefers_one else ""  # why a head needs every version's files
+        self._was_wanted = False  # since the last call of `defer`
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
         self.pending_share: float | None = None
@@ -111,6 +118,43 @@ class OnDemand:
         """Why the files were last rebuilt, or are being rebuilt."""
         self.refusal = ""
         """Why the last relative delta could not be stored, which explains the reader that asks for files next."""
+
+    # -- on a head ------------------------------------------------------------------------------------------
+
+    def defer(self) -> None:
+        """Let a head's next steps stay pending, unless its files were wanted since the last call."""
+        if self._wanted and not self._was_wanted:
+            self._wanted = ""
+            self._schedule.wake()
+        self._was_wanted = False
+
+    def want_files(self, reason: str) -> None:
+        """Have a head apply its pending steps, and then each new one. This does nothing on a host."""
+        if self._slots.prefers_one:
+            if not self._wanted:
+                self._wanted = reason
+                self._schedule.wake()
+            self._was_wanted = True
+
+    @property
+    def is_switch_due(self) -> bool:
+        """Whether a head should now begin or cease to rebuild on demand."""
+        if self._slots.on_demand:
+            return bool(self._wanted) and not (self._pending.steps or self._demands or self._is_committing)
+        return self._slots.prefers_one and not self._wanted
+
+    def switch(self) -> None:
+        """Do that if it is still due, and hand over the planned chain. Hold the build lock, with no build begun."""
+        if not self.is_switch_due:
+            return
+        self._slots.on_demand = not self._slots.on_demand
+        if self._slots.on_demand:
+            self._schedule.standby_chain = ()
+            self.offer(self._schedule.route or ())
+        else:
+            route = self._ahead()
+            self._schedule.route = route if route and not self._slots.mark.is_above(route[-1].order) else None
+            self.offer(())
 
     # -- committing -----------------------------------------------------------------------------------------
 
@@ -126,6 +170,7 @@ class OnDemand:
             await self._wake.wait()
             self._wake.clear()
             self._want_metadata()
+            self._is_committing = True
             try:
                 await self._commit()
             except (StorageError, ProtocolError, OSError) as error:
@@ -133,6 +178,7 @@ class OnDemand:
                 asyncio.get_running_loop().call_later(FAILURE_RETRY_S, self._wake.set)
                 if isinstance(error, ChunkMissingError | ChunkCorruptError):
                     self._driver.rescan(self._slots.stream)
+            self._is_committing = False
             self._schedule.wake()
 
     def metadata_arrived(self) -> None:
@@ -212,6 +258,8 @@ class OnDemand:
             return self._problem[1]
         if not before and step.source != base.manifest:
             return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
+        if self._slots.prefers_one:  # a head's engines take no relative deltas, so any step will do
+            return self._wanted if step.kind is Route.STEP else f"version {step.version} came as a cumulative patch"
         parent = before[-1] if before else await self._await_patch_to(base)
         try:
             return await asyncio.to_thread(self._steps.problem, step, parent)
@@ -258,6 +306,8 @@ class OnDemand:
             return (), ""
         if waiting := [demand for demand in self._demands if demand.order > base.order]:
             return steps, waiting[0].reason
+        if self._wanted:
+            return steps, self._wanted
         if self._is_short:
             return steps, "the disk had no room for more pending patches"
         if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
@@ -283,7 +333,8 @@ class OnDemand:
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
         self._is_short = self._lacked_space = False
-        self._wake.set()
+        if self._slots.on_demand:
+            self._wake.set()
 
     def make_room(self) -> None:
         """Apply the pending steps, so that their chunks can be deleted."""
@@ -310,6 +361,7 @@ class OnDemand:
         None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
         as it is. Raises SlotsBusyError after `patience_s` in which no rebuild ran.
         """
+        self.want_files(reason)
         demand = self._demand(version, f"{reason}, after {self.refusal}" if self.refusal else reason)
         if demand is None:
             while version is not None and self._slots.on_demand and self._schedule.rebuilding == version:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -173,6 +173,12 @@ class Replica:
             await finish(asyncio.to_thread(self.builder.early.roll_back))
             yield
 
+    async def apply_pending(self, reason: str) -> None:
+        """On a head, bring the latest committed version into a slot if that is possible. Hold no lock."""
+        with suppress(SlotsBusyError):
+            async with self.gate.in_slot(None, reason):
+                pass
+
     async def withdraw_blocks(self, slot: Slot, bad: Sequence[int]) -> Slot:
         """Stop serving a slot with these wrong blocks. A doubt that this casts says what is wrong in them."""
         patch = self._driver.view.transition_to(self.stream, slot.manifest)
@@ -187,6 +193,9 @@ class Replica:
 
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
+        if self.slots.prefers_one and self.pending.stored_left_over():
+            self.slots.on_demand = True
+            self.schedule.wake()
         self.pending.restore()
         if steps := self.pending.stored_left_over():  # the planned chain may avoid them, and lead to a lost version
             self.route_ready(steps)
@@ -243,6 +252,8 @@ class Replica:
             await self.schedule.woken()
             await self._try(self._compare_base)
             await self._try(self._serve_base)
+            if self.rebuilds.is_switch_due:
+                await self._try(self._switch)
             if self.on_demand:
                 self.schedule.route = self.rebuilds.next_chain()
                 if not (self.schedule.route or self.rebuilds.is_awaited):
@@ -281,6 +292,13 @@ class Replica:
             self.schedule.retry_later()
             return False
         return True
+
+    async def _switch(self) -> None:
+        await finish(asyncio.to_thread(self.builder.early.roll_back))
+        if not self.on_demand:
+            await finish(asyncio.to_thread(self.slots.drop_standby))
+        self.rebuilds.switch()
+        self.versions.advertise()
 
     def _may_follow(self, route: Sequence[Transition]) -> bool:
         """Whether a chain may be built now. If not, a wakeup follows when it may."""

@@ -21,7 +21,7 @@ from ...storage.checkpoint.reader import Source, scan
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
 from ..api.auth import describe_caller
-from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
+from ..api.backend import ExcerptBackend, HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
 from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
 from ..api.routes.fleet import FleetBackend
@@ -74,6 +74,7 @@ from ..telemetry.durability import durability
 from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
+from .excerpts import Excerpts
 from .holds import StreamHolds
 from .patch_info import PatchInspector
 from .readiness import readiness
@@ -88,6 +89,9 @@ from .views import (
     stream_files,
     version_info,
 )
+
+_FILES_S: Final = 10.0
+"""Even a shorter wait gives a head this long to rebuild the files of a version that it has published."""
 
 _DETACHED_S: Final = 1.0
 """How long a lease outlives its connection. A daemon that closes the connection because it stops is gone by then."""
@@ -134,6 +138,7 @@ class NodeService:
         self._slots = slots
         self.baseline_place: Callable[[str], str | None] = lambda _stream: None
         self.holds: dict[str, StreamHolds] = {}
+        self.excerpts: ExcerptBackend = Excerpts(self._replica)
         self._deltas = DeltaCache(driver)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
@@ -258,7 +263,11 @@ class NodeService:
             changed = replica.versions.changes()
             is_overwritten = replica.gate.is_overwriting  # first, since a commit may fall between
             current, left_s = replica.newest(), deadline - time.monotonic()
-            if current is not None and _reached(current, at_least, epoch):
+            replica.rebuilds.want_files("a program waited for a version")
+            if isinstance(current, PendingVersion) and replica.slots.prefers_one:  # a head's answer has a path
+                if _reached(current, at_least, epoch):
+                    left_s += max(_FILES_S - timeout_s, 0)
+            elif current is not None and _reached(current, at_least, epoch):
                 # An overwritten version cannot be leased, so it is only for a caller that will not ask again.
                 if not is_overwritten or (left_s <= 0 and timeout_s < LONG_POLL_S):
                     return version_info(replica, current)

@@ -44,8 +44,8 @@ def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
 
 
 def stream_files(replica: Replica) -> StreamFiles | None:
-    """Describe how far the files are behind, if they are rebuilt on demand."""
-    if not replica.on_demand:
+    """Describe how far the files are behind, if they are rebuilt on demand even for an engine, as a head's are not."""
+    if not replica.on_demand or replica.slots.prefers_one:
         return None
     base = replica.pending.base()
     return StreamFiles(

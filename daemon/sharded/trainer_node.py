@@ -27,7 +27,7 @@ from ...storage.ram_folder import RamFolder
 from ...storage.shares.baseline import Baseline
 from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
-from ..config.schema import Config
+from ..config.schema import Config, Stream
 from ..errors import ConflictError, RefusedError
 from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
 from ..publish.context import PublishContext
@@ -249,6 +249,12 @@ class TrainerNode:
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
         replica = self._replica(stream)
+        options = self._config.stream.get(stream, Stream())
+        has_anchors = options.always_anchors and options.anchor_every
+        if len(grant.nodes) == 1 and not (has_anchors or self._config.keeps_replica(stream)):
+            replica.rebuilds.defer()
+        else:
+            replica.rebuilds.want_files("the trainer has other nodes now")
         part = Part(self._context, grant, layout, baseline, replica.reader)
         part.room = ShareRoom(self._driver, self.upkeep, grant, layout.layout.size) if self.upkeep else None
         slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None

@@ -77,7 +77,7 @@ class SlotTable:
 
     @property
     def on_demand(self) -> bool:
-        """Whether the newest slot may lag behind the committed version. Set it before `open`.
+        """Whether the newest slot may lag behind the committed version. Never set it during a build.
 
         Only one slot is then kept. It is updated in place unless it is being read and `count` allows another.
         """

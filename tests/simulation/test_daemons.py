@@ -14,7 +14,7 @@ SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110, 1634)
 FAILOVER_SEEDS = (118, 197, 208, 304, 385, 1758)
 EXPECTED = {
-    "trainer: one process on the head",
+    "trainer: on the head alone",
     "trainer: sharded with a rank on the head",
     "trainer: trainer nodes with a publish token",
     "publish of files",

@@ -47,7 +47,7 @@ def in_order(steps, *wanted):
 
 
 def is_alone(run, steps):
-    return run.kind is Kind.SINGLE and not run.has_mirror and do.join not in steps
+    return run.kind is Kind.SINGLE and run.ranks == 1 and not run.has_mirror and do.join not in steps
 
 
 def depends_on_hosts(run):

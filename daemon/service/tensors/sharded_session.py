@@ -142,7 +142,7 @@ class ShardedSessions:
             made = await assembly.commit(commit.parts)
         if len(begin.nodes) == 1:  # as after any publish on one node, its readers find the version at once
             replica = self.replicas[stream]
-            await until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
+            await until(lambda: (here := replica.newest()) and here.order >= made.patch.order, _SETTLE_S)
         connection.send(self.done(assembly, made, began, committing))
 
     @contextlib.asynccontextmanager

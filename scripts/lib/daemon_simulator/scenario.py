@@ -17,7 +17,7 @@ STREAM: Final = "policy"
 class Kind(StrEnum):
     """Where the trainer runs."""
 
-    SINGLE = "one process on the head"
+    SINGLE = "on the head alone"
     SHARDED = "sharded with a rank on the head"
     TOKEN = "trainer nodes with a publish token"  # noqa: S105
 
@@ -27,6 +27,8 @@ class Scenario:
     """The defaults are the product's own settings, on a quiet network."""
 
     kind: Kind = Kind.SINGLE
+    ranks: int = 1
+    """With more, most publishes of a trainer on the head alone are sharded."""
     hosts: int = 1
     """How many join before the first publish."""
     model_bytes: int = 96 << 10
@@ -99,4 +101,5 @@ class Scenario:
             cores=random.choice((1, 1, 2)),
             delay_s=random.choice((0.0002, 0.002, 0.03)),
             work_s=random.choice((0.0002, 0.002, 0.01)),
+            ranks=2 if kind is Kind.SINGLE and not is_tight and random.random() < 0.35 else 1,
         )

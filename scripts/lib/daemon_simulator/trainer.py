@@ -36,6 +36,8 @@ class Trainer:
         self.last: PublishResult | None = None
         self.saves_files: bool | None = None
         """Whether a single rank publishes a directory instead of tensors. None leaves that to chance."""
+        self.ranks: int | None = None
+        """How many ranks a trainer on the head alone has. None leaves that to the scenario."""
         self.side_files: Tree = {}
         self.options: list[object] = []
         """Further options of `train`."""
@@ -54,7 +56,8 @@ class Trainer:
         fleet = self._fleet
         others = [each for each in fleet.machines if each.role is Role.TRAINER]
         if self._kind is Kind.SINGLE:
-            self.nodes = [fleet.head]
+            usual = self._world.scenario.ranks
+            self.nodes = [fleet.head] * (self.ranks or (1 if usual == 1 or self._world.chance(0.15) else usual))
         elif self._kind is Kind.SHARDED:
             other = others[0] if others else fleet.join(Role.TRAINER)
             self.nodes = [fleet.head, other] if other else []
@@ -150,7 +153,9 @@ class Trainer:
     def _start_ranks(self, label: str) -> list[Process]:
         def publish(node: Machine, rank: Rank, weights: Weights) -> PublishResult | None:
             publisher = Publisher(STREAM, client=Client(node.socket), shard_bytes=self._world.scenario.model_bytes // 2)
-            if rank.size == 1:
+            if rank.size == 1 and sum(label.encode()) % 3 == 0:  # a random draw would change what follows in each seed
+                publisher.publish_async(weights, label=label, layout_change=True).result()
+            elif rank.size == 1:
                 publisher.publish(weights, label=label, layout_change=True)
             else:
                 RANK.set(rank)

@@ -1,6 +1,6 @@
 """Scripted stories take whole daemons into states that seeds rarely reach. test_daemon_drills.py runs them."""
 
-from . import cluster, commits, damage, failover, leaving, mirror, publishing, readers, trainers
+from . import cluster, commits, damage, failover, leaving, mirror, one_machine, publishing, readers, trainers
 from .stage import DRILLS
 
 __all__ = [
@@ -11,6 +11,7 @@ __all__ = [
     "failover",
     "leaving",
     "mirror",
+    "one_machine",
     "publishing",
     "readers",
     "trainers",

@@ -5,6 +5,7 @@ from patchswarm.daemon.mirror.contents import StreamContents
 from patchswarm.daemon.mirror.state import writer as state_writer
 from patchswarm.daemon.publish.restore_evidence import RestoreEvidence
 from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.replica.on_demand import OnDemand
 from patchswarm.daemon.replica.upkeep import retention
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
@@ -44,6 +45,11 @@ BUGS = {
         "shares_outlast_failed_publishes_damage_and_power_cuts",
         (retention, "surplus", everything),
     ),
+    "a power cut would take": (
+        "retention_keeps_the_only_chain_of_one_machine_and_bounds_its_disk-roomy",
+        (retention, "surplus", everything),
+    ),
+    "has no files": ("readers_on_one_machine_get_files", (OnDemand, "want_files", nothing)),
     "a verified slot": (
         "a_damaged_slot_is_withdrawn_doubted_and_repaired-on_demand",
         (VersionBuilder, "_verify", nothing),
