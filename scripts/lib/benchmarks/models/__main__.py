@@ -19,10 +19,12 @@ from targets import Target, close
 from .catalog import MODELS, size_bytes
 
 ENGINES = ("vllm", "sglang")
-TRAINERS = ("fsdp2", "megatron")
+TRAINERS = ("fsdp2", "megatron", "quantize_like")
+"""The last is FSDP2 again, with `quantize_like` in place of `fp8_block`."""
 _LIMITS = {
     "first_plan_s": (60, " s"),  # a tenth of the time for which the other ranks wait
-    "later_plan_s": (2, " s"),
+    "second_plan_s": (2, " s"),
+    "later_plan_s": (0.28, " s"),
     "leader_peak_gb": (2, " GB"),
     "total_s": (120, " s"),
     "stop_s": (1, " s"),
@@ -79,7 +81,8 @@ def main() -> int:
             plan = {"model": name, "settings": model.settings, "ranks": model.engine_ranks, "tensors": tensors}
             plan |= {"full": str(model.write_config(folder / "full")), **sources}
             plan["short"] = str(model.with_layers(2).write_config(folder / "short"))
-            for part in (*(TRAINERS if "publish" in options.only else ()), *engines):
+            trainers = TRAINERS if model.is_fp8 else TRAINERS[:-1]
+            for part in (*(trainers if "publish" in options.only else ()), *engines):
                 document[name][part] = figures = run(part, plan, folder)
                 shown = (f"{key} {each:.4g}" for key, each in figures.items() if isinstance(each, int | float))
                 print(f"  {part}: {', '.join(shown)}", flush=True)

@@ -9,8 +9,11 @@ from __future__ import annotations
 import json
 import re
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
+from statistics import mean
 from typing import Any
 from unittest import mock
 
@@ -21,6 +24,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from patchswarm import Client, Publisher, Shard
 from patchswarm.daemon.trainer.pickling import dumps, loads
+from patchswarm.daemon.trainer.scale_rule import Rule
 from patchswarm.daemon.trainer.sharded import group, publisher
 from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory
 from patchswarm.daemon.trainer.tensors.arrays import shared_spec
@@ -29,12 +33,13 @@ from patchswarm.daemon.trainer.tensors.description import SCALE
 from patchswarm.daemon.trainer.transport.messages import Welcome
 from patchswarm.protocol.safetensors import frame_header
 
-from .catalog import BLOCK, WIDTHS, Model, Tensors, size_bytes
+from .catalog import BLOCK, MODELS, WIDTHS, Model, Tensors, size_bytes
 from .meter import measured
 
 RANKS, PER_NODE = 128, 8
 TENSOR, PIPELINE, EXPERT = 2, 8, 16
 """Megatron's degrees of parallelism. Each pipeline stage has one expert-parallel group."""
+_LATER = 3
 _BY_ROWS = re.compile(r"(embed_tokens|lm_head|(q|k|v|q_b|kv_b|gate|up)_proj)\.|sinks")
 _BY_COLUMNS = re.compile(r"(o|down)_proj\.weight")
 _ZEROS = torch.zeros(1, dtype=torch.bfloat16), torch.zeros(1)
@@ -126,50 +131,71 @@ class _Link:
 
     def __init__(self, answers: Iterator[bytes]) -> None:
         self._answers = answers
+        self.reference = b""
 
     def receive(self, _rank: int, _deadline: float) -> Any:
-        return loads(next(self._answers))
+        answer = loads(next(self._answers))
+        return replace(answer, reference=self.reference) if isinstance(answer, RankInventory) else answer
 
     def send(self, *_: object) -> None:
         pass
 
 
 def lead(base: Path, trained: Any, options: dict[str, Any], others: list[bytes]) -> dict[str, Any]:
-    """Plan two publishes, with the other ranks' pickled inventories."""
+    """Plan a new stream's publishes, with the other ranks' pickled inventories.
+
+    The second is the first that has a version to compare with. Later ones keep that version's list of tensors, as ranks
+    do while the layout stays the same.
+    """
     no, yes = ([dumps(each)] * len(others) for each in (False, True))
-    link = _Link(iter([*no, *others, *yes]))
+    link = _Link(iter([*no, *others, *yes * (1 + _LATER)]))
+    known: Tensors | None = None
     plans: list[Any] = []
     daemons = {rank: Welcome(bytes([rank // PER_NODE]), rank < PER_NODE, b"", 0) for rank in range(RANKS)}
 
     def plan_only(sharded: Any, job: publisher.Job) -> Callable[[], Any]:
+        nonlocal known
+
+        def export(*arguments: Any) -> Any:
+            planned = job.export(*arguments)
+            link.reference = planned.quantization.reference if planned.quantization else b""
+            return planned
+
         with mock.patch.object(group, "Link", return_value=link):
-            publish: Any = publisher._Publish(sharded, group.RankGroup(job.timeout_s), job)  # noqa: SLF001
-        known = {name: (spec.dtype, spec.shape) for name, spec in plans[0].specs.items()} if plans else None
+            ranks = group.RankGroup(job.timeout_s)
+        publish: Any = publisher._Publish(sharded, ranks, replace(job, export=export))  # noqa: SLF001
+        if len(plans) == 1:
+            known = {name: (spec.dtype, spec.shape) for name, spec in plans[0].specs.items()}
         vars(publish).update(_daemons=daemons, _latest=known)
-        plans.append(publish._agree_on_plan())  # noqa: SLF001
+        plans.append(publish._plan_with(Rule.SERVED))  # noqa: SLF001
         publish._new_exchange(plans[-1].schedule)  # noqa: SLF001
         return lambda: mock.MagicMock(engine_settings="")
 
     with mock.patch.object(publisher.ShardedPublisher, "begin", plan_only):
         leader = Publisher("policy", client=Client(base / "no-daemon"), side_files=base)
-        with measured() as first:
-            leader.publish_model(trained, **options)
-        with measured() as later:
-            leader.publish_model(trained, **options)
-    assert plans[0] is plans[1]
+        runs = []
+        for _ in range(2 + _LATER):
+            with measured() as run:
+                leader.publish_model(trained, **options)
+            runs.append(run)
+    assert all(each is plans[0] for each in plans)
+    first, second, *later = runs
     return {
         "first_plan_s": first["cpu_s"],
-        "later_plan_s": later["cpu_s"],
-        "leader_peak_gb": max(first["peak_gb"], first["kept_gb"] + later["peak_gb"]),
+        "second_plan_s": second["cpu_s"],
+        "later_plan_s": mean(each["cpu_s"] for each in later),
+        "leader_peak_gb": max(sum(run["kept_gb"] for run in runs[:at]) + runs[at]["peak_gb"] for at in range(3)),
+        "leader_kept_gb": first["kept_gb"] + second["kept_gb"],
         "planned_tensors": len(plans[0].specs),
         "planned_gb": sum(spec.size_bytes for spec in plans[0].specs.values()) / 1e9,
     }
 
 
-def main(plan: dict[str, Any]) -> None:
-    model, base, is_fsdp2 = Model(plan["settings"], plan["ranks"]), Path(plan["full"]), plan["part"] == "fsdp2"
-    tensors = {name: (dtype, tuple(shape)) for name, (dtype, shape) in plan.pop("tensors").items()}
+def measure(model: Model, tensors: Tensors, base: Path, trainer: str) -> dict[str, Any]:
+    """Return one trainer's figures. `base` has the model's config.json. A process can call this only once."""
+    is_fsdp2 = trainer != "megatron"
     options: dict[str, Any] = {"fp8_block": BLOCK, "fp8_power_of_two": True} if model.is_fp8 else {}
+    options = {"quantize_like": base} if trainer == "quantize_like" else options
     write_headers(base, tensors)
     torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=RANKS)
     weights = {name: each for name, each in tensors.items() if not name.endswith(SCALE)}
@@ -178,6 +204,21 @@ def main(plan: dict[str, Any]) -> None:
     others = list(map(dumps, inventories(held[1:], tensors, lists_all=is_fsdp2)))
     figures = lead(base, trained, options, others) | {"received_gb": sum(map(len, others)) / 1e9}
     assert figures["planned_tensors"] == len(tensors)  # the leader has checked that the parts cover each of them
+    return figures
+
+
+def kimi_check_s(layers: int = 11) -> float:
+    """Estimate `later_plan_s` of Kimi K2 under FSDP2 from fewer layers. This multiplies the fixed costs too."""
+    whole = MODELS["kimi-k2"]
+    model = whole.with_layers(layers)
+    with tempfile.TemporaryDirectory(prefix="ps-") as folder:
+        figures = measure(model, model.tensors(), model.write_config(Path(folder)), "fsdp2")
+    return float(figures["later_plan_s"] * (whole.settings["num_hidden_layers"] - 1) / (layers - 1))
+
+
+def main(plan: dict[str, Any]) -> None:
+    tensors = {name: (dtype, tuple(shape)) for name, (dtype, shape) in plan.pop("tensors").items()}
+    figures = measure(Model(plan["settings"], plan["ranks"]), tensors, Path(plan["full"]), plan["part"])
     Path(plan["result"]).write_text(json.dumps(figures))
 
 
