@@ -61,6 +61,11 @@ def known_of(specs: Mapping[str, Spec]) -> Known:
     return {name: (spec.dtype, spec.shape) for name, spec in specs.items()}
 
 
+def is_same_layout(known: Known, specs: Mapping[str, Spec]) -> bool:
+    """Return whether names, dtypes and shapes are all those of `known`."""
+    return len(known) == len(specs) and all(known.get(name) == (spec.dtype, spec.shape) for name, spec in specs.items())
+
+
 def check_layout(
     stream: str, known: Known, specs: Mapping[str, Spec], *, omitted: Container[str] = (), narrowing: bool = False
 ) -> None:

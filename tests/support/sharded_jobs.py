@@ -233,3 +233,13 @@ def mixed_placements(job, stream, folder, **options):
 
 def local_expert_numbers(job, stream):
     job.model, job.publisher = {"experts.0.weight": torch.full((4, 4), float(job.rank))}, Publisher(stream)
+
+
+def hook_state(job, rank, doubled=None, added=None):
+    """Give one rank's state dict a tensor in new memory, or a new tensor."""
+
+    def hook(_module, state, *_):
+        state.update({doubled: state[doubled] * 2} if doubled else {added: torch.ones(3)})
+
+    if job.rank == rank:
+        job.model.register_state_dict_post_hook(hook)

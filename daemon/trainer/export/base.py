@@ -25,6 +25,10 @@ class Base:
     left_out: Sequence[str] = ()
     """Files that may belong to the model, but that a version does not get."""
 
+    def loaded(self) -> Known:
+        """Return the tensors that engines load."""
+        return {name: self.tensors[name] for name in self.paths}
+
 
 def read_base(directory: Path | None, *, everything: bool) -> Base:
     """Read a checkpoint, with all side files or only the known kinds. None is an empty one. Raises BadInputError."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import importlib
 import re
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from math import prod
 from typing import Any, Final
 
@@ -34,8 +35,11 @@ class _KeepViews(TorchFunctionMode):
 
 
 def checkpoint_groups(model: Any, state: Mapping[str, Any]) -> tuple[list[Group], dict[str, Any]]:
-    """Return the groups that convert `state`, and a meta tensor with each output's shape and dtype."""
-    revert = _reverter(model)
+    """Return the groups that convert `state`, and a meta tensor with each output's shape and dtype.
+
+    The groups need the model, but do not keep it alive.
+    """
+    revert, shared_view = _reverter(model), cache(View)
     with torch.inference_mode(False):  # inference tensors do not track their base
         inputs = {name: torch.empty(each.shape, dtype=each.dtype, device="meta") for name, each in state.items()}
         try:
@@ -47,7 +51,7 @@ def checkpoint_groups(model: Any, state: Mapping[str, Any]) -> tuple[list[Group]
     for name, output in outputs.items():
         source = output if output._base is None else output._base  # noqa: SLF001
         if source.dtype == output.dtype:
-            views[id(source)][name] = View(output.storage_offset(), tuple(output.shape), output.stride())
+            views[id(source)][name] = shared_view(output.storage_offset(), tuple(output.shape), output.stride())
 
     groups = []
     layers: defaultdict[str, dict[str, Any]] = defaultdict(dict)
@@ -110,6 +114,23 @@ def named(groups: list[Group], outputs: dict[str, Any], served: Known) -> tuple[
     return result, {renamed.get(name, name): each for name, each in outputs.items()}
 
 
+def conversion_rules(model: Any) -> object:
+    """Return the rules by which transformers would convert a model on saving, in a form that can be compared."""
+    if _reverter(model) is dict:
+        return None
+    if (rules := getattr(model, "_weight_conversions", None)) is not None:
+        return True, list(map(_settings, rules))
+    defaults = importlib.import_module("transformers.conversion_mapping").get_model_conversion_mapping
+    return False, list(map(_settings, defaults(model, add_legacy=False)))
+
+
+def _settings(rule: Any) -> object:
+    """Return the class and the attributes of a rule or of one of its operations."""
+    slots = (name for each in type(rule).__mro__ for name in getattr(each, "__slots__", ()))
+    values = {name: getattr(rule, name, None) for name in (*slots, *getattr(rule, "__dict__", ()))}
+    return type(rule), list(map(_settings, values.pop("operations", None) or ())), repr(values)
+
+
 def _convert(revert: _Revert, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     yield from revert(dict(whole)).items()
 
@@ -124,4 +145,5 @@ def _reverter(model: Any) -> _Revert:
                 remedy="upgrade to transformers 5, or publish what save_pretrained writes",
             ) from None
         return dict
-    return partial(loading.revert_weight_conversion, model)
+    live = weakref.ref(model)
+    return lambda state: loading.revert_weight_conversion(live(), state)

@@ -55,7 +55,7 @@ class Fp8Base:
         if any(fnmatch.filter(self.names, pattern) for pattern in keep):
             return "keep exempts some of its FP8 weights"
         before = {name for name, (dtype, _) in (latest or {}).items() if dtype == FP8}
-        if latest and before and before != self.names & latest.keys():
+        if latest and before and before != self.names and before != self.names & latest.keys():
             return "the latest version has other weights in FP8, so pass layout_change=True once to follow the base"
         return None
 

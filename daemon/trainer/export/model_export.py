@@ -2,6 +2,9 @@
 
 Planning copies no weights and gives the same result on every rank. torch, transformers and peft are imported only for
 a model that already uses them.
+
+Every publish reads the model's state dict, configuration and tokenizer. The steps that visit each tensor of the
+checkpoint make a template, and run again only if one of their inputs has changed.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import re
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -22,7 +25,8 @@ from ...errors import BadInputError
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
-from ..scale_rule import Found, Rule, check_power_of_two
+from ..memo import Memo
+from ..scale_rule import Found, NoRule, Rule, check_power_of_two
 from ..tensors.arrays import DTYPES, Cast, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards
@@ -30,6 +34,7 @@ from . import adapters, chat_templates, side_files
 from .base import Base, read_base
 from .megatron import MegatronModel, base_directory, check_against_base, chunks_of, open_bridge
 from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout
+from .template import Placeholder, bound, placeholders, traits_of
 
 if TYPE_CHECKING:
     from .base_changes import BaseChanges
@@ -39,6 +44,30 @@ if TYPE_CHECKING:
     from .reference import Reference
 
 _TOKENIZER: Final = "tokenizer.json"
+
+
+@dataclass(frozen=True)
+class _Outline:
+    """A model without its values, and the arguments that choose its dtypes. Equal outlines give equal plans."""
+
+    tensors: Sequence[tuple[str, Placeholder]]
+    aliases: Mapping[str, str]
+    traits: object
+    dtype_class: type
+    """Compared before `dtype`, because numpy's float64 equals None."""
+    dtype: Any
+    keep: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class _Fp8Request:
+    """The arguments for block FP8, the base if it has that format, and the reason if it cannot be followed."""
+
+    block: int
+    power_of_two: bool
+    base: Fp8Base | None
+    conflict: str | None
+    is_whole: bool
 
 
 class ModelExporter:
@@ -59,6 +88,9 @@ class ModelExporter:
         self._reference: tuple[object, Reference] | None = None
         self._base_changes: BaseChanges | None = None
         self._adapted: weakref.ref[Any] | None = None
+        self._served: Memo[tuple[Known, bool]] = Memo()
+        self._conflict: Memo[str | None] = Memo()
+        self._template: Memo[Export] = Memo()
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_adapted": None, "_base_changes": None}
@@ -73,6 +105,16 @@ class ModelExporter:
         if getattr(model, "peft_config", None):
             self._adapted = weakref.ref(model)
         return self._base[1]
+
+    def served(self, latest: Known | None) -> tuple[Known, bool]:
+        """Return the `served_layout` of the base and the latest version, and the result of `may_widen` for it."""
+
+        def merge() -> tuple[Known, bool]:
+            served = served_layout(base, latest)
+            return served, may_widen(served, latest)
+
+        base = self.base().tensors
+        return self._served.get((base, latest), merge)
 
     def saved_adapter_warnings(self, directory: Path) -> list[str] | None:
         """Judge a saved adapter by the base weights of its live model. Return None if those are not at hand."""
@@ -156,42 +198,66 @@ class ModelExporter:
             state = adapters.without_wrappers(state)
             state, aliases = _without_ties(model, adapters.merged_state(model, state) if merged else state)
         _check_values(state)
-        if quantize_like is not None:
-            reference = self.reference(quantize_like)
+        if reference := None if quantize_like is None else self.reference(quantize_like):
             reference.scaling.follow(scale_rule, power_of_two=fp8_power_of_two)
             state |= {name: state[original] for name, original in aliases.items() if name in reference.served}
-            cast = reference.cast(dtype, keep)
-            export = _planned(model if pretrained else None, state, "auto", keep, reference.served, cast=cast)
+        saver, keep = model if pretrained else None, (keep,) if isinstance(keep, str) else tuple(keep)
+        traits = traits_of(model) if pretrained else None
+        outline = _Outline(list(placeholders(state).items()), aliases, traits, type(dtype), dtype, keep)
+        if reference:
             files = self._with_tokenizer(Base({}, reference.side_files(base.files if self._given else {})), tokenizer)
-            warnings = [*export.warnings, *(reference.compare(model.config.to_dict()) if pretrained else ())]
             is_tied = _is_tied(model, state, aliases) if pretrained else None
-            return reference.applied_to(replace(export, side_files=files, warnings=warnings), is_tied=is_tied)
-        served = served_layout(base.tensors, latest)
-        plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
-        export = plan(model if pretrained else None, state)
-        if adapter is not None:
+            # Planning may recognize an unreadable rule from the latest version, so it must run.
+            rule = object() if scale_rule is NoRule.UNREADABLE else reference.scaling.rule
+            scales = rule, list(reference.scaling.warnings)
+            template = self._reused(_like_reference, saver, outline, reference, files, is_tied, also=scales)
+        elif adapter is not None:
             warnings += adapters.adapter_warnings(model, state) + self._tokenizer_unused(base, tokenizer)
             files = side_files.adapter_files(model.peft_config[adapter])
-            return replace(export, stem="adapter_model", side_files=files, warnings=warnings)
+            template = self._reused(_unquantized, None, outline, self.served(latest))
+            template = replace(template, stem="adapter_model", side_files=files, warnings=warnings)
+        else:
+            files, fixed = self._with_tokenizer(base, tokenizer), None if layout_change else latest
+            fp8 = self._fp8_request(model, fp8_block, keep, fixed, power_of_two=fp8_power_of_two)
+            # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
+            configs = side_files.config_files(model, untie=merged and not aliases) if pretrained else {}
+            template = self._reused(self._whole, saver, outline, self.served(latest), files, configs, fp8, also=base)
+        return bound(template, state, model)
 
-        files = self._with_tokenizer(base, tokenizer)
+    def _reused(self, plan: Callable[..., Export], model: Any, *inputs: object, also: object = None) -> Export:
+        """Return `plan(model, *inputs)`, or the last template if the inputs are the same.
+
+        An outline among them stands for the model. `also` has whatever else the plan reads.
+        """
+        return self._template.get((plan.__name__, *inputs, also), partial(plan, model, *inputs))
+
+    def _whole(
+        self,
+        model: Any,
+        outline: _Outline,
+        served: tuple[Known, bool],
+        given: Mapping[str, bytes],
+        configs: dict[str, bytes],
+        fp8: _Fp8Request | None,
+    ) -> Export:
+        """Plan all weights and side files. `model` is None unless it is a transformers model."""
+        base, files, export = self.base(), dict(given), _unquantized(model, outline, served)
         warnings = [*export.warnings, *_file_warnings(base, files)]
-        export = replace(export, side_files=files, omitted=frozenset(aliases), warnings=warnings)
+        export = replace(export, side_files=files, omitted=frozenset(outline.aliases), warnings=warnings)
         main, fields = main_dtype(known_of(export.specs)), {}
-        if pretrained and base.paths.keys() - export.specs.keys():
-            export = self._carry(model, export, base).added_to(export, fp8_block, power_of_two=fp8_power_of_two)
-        if fp8_block is not None:
-            fixed = None if layout_change else latest
-            choice = self._choose_fp8(model, export, plan, fp8_block, fixed, power_of_two=fp8_power_of_two)
+        if model is not None and base.paths.keys() - export.specs.keys():
+            block, power_of_two = (fp8.block, fp8.power_of_two) if fp8 else (None, False)
+            export = self._carry(model, export, base).added_to(export, block, power_of_two=power_of_two)
+        if fp8:
+            plan = partial(_planned, dtype=outline.dtype, keep=outline.keep, served=served[0], widens=served[1])
+            choice = self._choose_fp8(model, export, plan, fp8)
             export, fields["quantization_config"] = choice.applied_to(export), choice.config
-        if not pretrained:
+        if model is None:
             if fields:
                 files[side_files.CONFIG] = side_files.edited_config(files[side_files.CONFIG], main, **fields)
             elif side_files.CONFIG in files:
                 files[side_files.CONFIG] = side_files.narrowed_config(files[side_files.CONFIG], main)
             return replace(export, side_files=files)
-        # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
-        configs = side_files.config_files(model, untie=merged and not aliases)
         files = configs | files if self._given else files | configs
         config = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
         return replace(export, side_files=files | {side_files.CONFIG: side_files.edited_config(config, main, **fields)})
@@ -208,32 +274,34 @@ class ModelExporter:
         check_against_base(shards, base.tensors, stays_quantized=bool(is_quantized) and not quantizes)
         return shards
 
-    def _choose_fp8(
-        self,
-        model: Any,
-        export: Export,
-        plan: Callable[[Any, Any], Export],
-        block: int,
-        latest: Known | None,
-        *,
-        power_of_two: bool,
-    ) -> Choice:
-        """Choose the FP8 weights of the whole model, from an FP8 base or else its layers. `latest` must be kept.
-
-        For a mapping or a pipeline stage, those layers are built without weights.
-        """
-        from .fp8 import check_request, choose
+    def _fp8_request(
+        self, model: Any, block: int | None, keep: tuple[str, ...], latest: Known | None, *, power_of_two: bool
+    ) -> _Fp8Request | None:
+        """Check `fp8_block` against the model and the base. `latest` is a layout that must be kept."""
+        if block is None:
+            return None
+        from .fp8 import check_request
         from .fp8_base import Fp8Base
-        from .whole_model import whole_model
 
         check_request(model, block)
         base = self.base()
-        config, stored = base.files.get(side_files.CONFIG, b""), {name: base.tensors[name] for name in base.paths}
         if self._fp8_base is None or self._fp8_base[0] != block:
-            self._fp8_base = block, Fp8Base.read(stored, config, block)
-        fp8_base = self._fp8_base[1]
-        conflict = fp8_base.conflict(export.cast.keep, latest) if fp8_base else None
-        is_whole = model is not None and collective.world_size() == 1
+            self._fp8_base = block, Fp8Base.read(base.loaded(), base.files.get(side_files.CONFIG, b""), block)
+        found = self._fp8_base[1]
+        conflict = self._conflict.get((found, keep, latest), partial(found.conflict, keep, latest)) if found else None
+        return _Fp8Request(block, power_of_two, found, conflict, model is not None and collective.world_size() == 1)
+
+    def _choose_fp8(self, model: Any, export: Export, plan: Callable[[Any, Any], Export], fp8: _Fp8Request) -> Choice:
+        """Choose the FP8 weights of the whole model, from an FP8 base or else its layers.
+
+        For a mapping or a pipeline stage, those layers are built without weights.
+        """
+        from .fp8 import choose
+        from .whole_model import whole_model
+
+        config, stored = self.base().files.get(side_files.CONFIG, b""), self.base().loaded()
+        block, power_of_two, is_whole = fp8.block, fp8.power_of_two, fp8.is_whole
+        fp8_base, conflict = fp8.base, fp8.conflict
 
         def plan_empty(empty: Any) -> Export:
             return plan(empty, _without_ties(empty, empty.state_dict())[0])
@@ -324,6 +392,19 @@ def _check_values(state: Mapping[str, Any]) -> None:
             raise BadTensorError(f"tensor {name!r} {problem}")
         if isinstance(tensor, Shards) and collective.world_size() == 1:
             tensor.check_whole()
+
+
+def _unquantized(model: Any, outline: _Outline, served: tuple[Known, bool]) -> Export:
+    return _planned(model, dict(outline.tensors), outline.dtype, outline.keep, served[0], widens=served[1])
+
+
+def _like_reference(
+    model: Any, outline: _Outline, reference: Reference, files: Mapping[str, bytes], is_tied: bool | None
+) -> Export:
+    cast = reference.cast(outline.dtype, outline.keep)
+    export = _planned(model, dict(outline.tensors), "auto", outline.keep, reference.served, cast=cast)
+    warnings = [*export.warnings, *(() if model is None else reference.compare(model.config.to_dict()))]
+    return reference.applied_to(replace(export, side_files=files, warnings=warnings), is_tied=is_tied)
 
 
 def _planned(

@@ -33,7 +33,8 @@ def is_auto(dtype: Any) -> bool:
 def tensors_in(directory: Path | None) -> Known:
     """Return the dtype and shape of each tensor in a directory's readable safetensors files."""
     paths = [] if directory is None else sorted(directory.glob("*.safetensors"))
-    return {name: entry for path in paths for name, entry in tensors_of(path).items()}
+    shared: dict[object, tuple[str, tuple[int, ...]]] = {}  # few entries differ, and walking few objects is faster
+    return {name: shared.setdefault(entry, entry) for path in paths for name, entry in tensors_of(path).items()}
 
 
 def tensors_of(path: Path) -> Known:
@@ -45,9 +46,11 @@ def tensors_of(path: Path) -> Known:
 
 def served_layout(base: Known, latest: Known | None) -> Known:
     """Merge a base checkpoint with the stream's latest version. Either may hold masters, so the narrower dtype wins."""
+    if not latest or latest.items() <= base.items():
+        return base
     narrower = {
         name: entry
-        for name, entry in (latest or {}).items()
+        for name, entry in latest.items()
         if name not in base or FLOAT_BYTES.get(entry[0], 8) < FLOAT_BYTES.get(base[name][0], 8)
     }
     return {**base, **narrower}

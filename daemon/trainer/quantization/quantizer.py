@@ -7,6 +7,7 @@ that checkpoint and the weights, and a restarted trainer finds the same one.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -47,6 +48,10 @@ class Quantizer:
         reference: A hash of what `quantize_like` has read from its checkpoint. It is empty for `fp8_block`.
         served: That checkpoint's scales and carried tensors.
         basis: The comparison with that checkpoint's values, which must pass before anything is published.
+
+    Attributes:
+        has_global_scales: Whether ranks must call `exponents_for` and `fit` before they quantize their parts.
+        stored_blocks: Each `Weight.stored_block` that occurs.
     """
 
     def __init__(
@@ -65,6 +70,8 @@ class Quantizer:
         self.option = "quantize_like" if reference else "fp8_block"
         self.basis = basis
         self.served = served or ServedTensors({})
+        self.has_global_scales = any(each.global_scale for each in weights.values())
+        self.stored_blocks = {each.stored_block for each in weights.values()}
         self._uploaded: tuple[object, Any] = None, None
         self._exponents: Mapping[int, int] | None = None
 
@@ -78,6 +85,18 @@ class Quantizer:
             is_plain = not any(name in self.weights for name in group.outputs)
             groups.append(group if is_plain else Group(group.inputs, list(outputs), partial(self._convert, group)))
         return replace(self.source, groups=groups, specs=specs, quantization=self)
+
+    def rebound(self, view: Export, source: Export) -> Export:
+        """Return this quantizer's `view` for a source that differs only in its live tensors.
+
+        The result has a quantizer of its own, because global scales are fitted to the values of one publish.
+        """
+        own, groups = copy.copy(self), list(view.groups)
+        own.source, own._uploaded, own._exponents = source, (None, None), None  # noqa: SLF001
+        for at, (before, now) in enumerate(zip(self.source.groups, source.groups, strict=True)):
+            is_plain = groups[at] is before
+            groups[at] = now if is_plain else Group(now.inputs, groups[at].outputs, partial(own._convert, now))  # noqa: SLF001
+        return replace(view, groups=groups, quantization=own)
 
     # -- parts of a weight ------------------------------------------------------------------------------------
 
@@ -142,11 +161,6 @@ class Quantizer:
         return dict(tensors)
 
     # -- global scales ----------------------------------------------------------------------------------------
-
-    @property
-    def has_global_scales(self) -> bool:
-        """Whether ranks must call `exponents_for` and `fit` before they quantize their parts."""
-        return any(each.global_scale for each in self.weights.values())
 
     def exponents_for(self, parts: Iterable[tuple[str, Any]]) -> NDArray[np.int16]:
         """Return by family the least power of two that makes the global scale fit these tensors, or parts of them."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import product
 from math import prod
 from operator import mul, sub
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
+from ..memo import Memo
 from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Spec, planned_spec
 from ..tensors.boxes import Box, boxes_of_run, flat_index
@@ -32,17 +33,22 @@ _CACHED: Final = 16384
 """The size of the geometry caches. A model's layers have the same views, so each result is computed once."""
 
 _Runs = list[tuple[int, int]]
+OwnViews = dict[str, Memo[list[str] | None]]
+"""By live tensor, the outputs of which this rank holds a part. It refers to no tensor."""
 
 
 class Parts:
     """The boxes of an export's tensors that one rank holds, as views. Raises BadTensorError.
 
-    Only a DTensor with a `Partial` placement needs communication: the training group sums it up.
+    Only a DTensor with a `Partial` placement needs communication: the training group sums it up. `earlier` is the
+    `own_views` of the last publish, which saves looking at the experts of all other ranks again.
     """
 
-    def __init__(self, export: Export) -> None:
+    def __init__(self, export: Export, earlier: OwnViews | None = None) -> None:
+        self.own_views: OwnViews = {}
+        self._earlier = earlier or {}
         self.boxes: dict[str, dict[Box, Any]] = {}
-        """The values in each box, by name. A scalar counts as a vector of one element."""
+        """The values in each box, by name. A scalar counts as a vector. Outputs without a box here are left out."""
         self.specs: dict[str, Spec] = {}
         """The whole tensor for each name in `boxes`, after the cast and before quantization."""
         self.conversions: dict[str, Group] = {}
@@ -63,12 +69,16 @@ class Parts:
                 self._add(group, final, export.specs if group is final else source.specs)
 
     def _add(self, group: Group, final: Group, specs: Mapping[str, Spec]) -> None:
+        held = {name: _held(name, tensor) for name, tensor in group.inputs.items()}
         if group.views is not None:
             ((name, tensor),) = group.inputs.items()
-            if _can_cut(tensor, group.views.values()):
-                held, shape = _held(name, tensor), tuple(tensor.shape)
-                for output, view in group.views.items():
-                    found = (each for box, local in held for each in _in_view(view, shape, box, local))
+            shape, boxes = tuple(tensor.shape), [box for box, _ in held[name]]
+            cut = {each.dim for each in getattr(tensor, "placements", ()) if hasattr(each, "dim")}
+            memo = self.own_views[name] = self._earlier.get(name) or Memo()
+            own = memo.get((group.views, shape, cut, boxes), partial(_own_views, group.views, shape, cut, held[name]))
+            if own is not None:
+                for output in own:
+                    found = (each for part in held[name] for each in _in_view(group.views[output], shape, *part))
                     stored = self._add_output(output, dict(map(_as_rows, found)), specs[output])
                     self.plain.update(() if _is_dtensor(tensor) else (stored,))
                 return
@@ -78,7 +88,7 @@ class Parts:
         dtypes = {each.dtype for each in outputs}
         cast = Cast(dtypes.pop() if moves and len(dtypes) == 1 and dtypes <= FLOAT_BYTES.keys() else None)
         for name, tensor in group.inputs.items():
-            self.boxes[name + INPUT] = dict(map(_as_rows, _held(name, tensor)))
+            self.boxes[name + INPUT] = dict(map(_as_rows, held[name]))
             self.specs[name + INPUT] = planned_spec(name, tensor, cast)
         if outputs:
             self.conversions[final.outputs[0]], self.sources[final.outputs[0]] = final, group
@@ -91,7 +101,7 @@ class Parts:
         self.boxes[weight.values] = dict(each for part in boxes.items() for each in _packed(name, weight, spec, *part))
         self.specs[weight.values], self.weights[weight.values] = spec, name
         stored = weight.specs(spec.shape)
-        for key, tensor in self._quantizer.small_tensors(name, is_fitted=False).items() if boxes else ():
+        for key, tensor in self._quantizer.small_tensors(name, is_fitted=False).items():
             self.boxes[key] = dict([_as_rows((Box.whole(tensor.shape), tensor))])
             self.specs[key] = stored[key]
         return weight.values
@@ -204,10 +214,16 @@ def _coordinate(tensor: Any) -> Any:
 # -- from a live tensor's boxes to those of its views ------------------------------------------------------------
 
 
-def _can_cut(tensor: Any, views: Iterable[View]) -> bool:
-    """Return whether each rank's part of each view consists of boxes. All ranks get the same answer."""
-    cut, shape = {each.dim for each in getattr(tensor, "placements", ()) if hasattr(each, "dim")}, tuple(tensor.shape)
-    return not cut or all(_as_slice(view, shape) or (cut == {0} and view.contiguous) for view in views)
+def _own_views(
+    views: Mapping[str, View], shape: tuple[int, ...], cut: set[int], held: Iterable[tuple[Box, Any]]
+) -> list[str] | None:
+    """Return the names of the views that overlap this rank's boxes of a tensor, which is split along the axes `cut`.
+
+    Returns None unless each rank's part of each view consists of boxes. All ranks agree on that.
+    """
+    if cut and not all(_as_slice(view, shape) or (cut == {0} and view.contiguous) for view in views.values()):
+        return None
+    return [name for name, view in views.items() if any(any(_in_view(view, shape, *part)) for part in held)]
 
 
 def _in_view(view: View, shape: tuple[int, ...], box: Box, local: Any) -> Iterator[tuple[Box, Any]]:

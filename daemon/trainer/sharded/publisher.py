@@ -42,7 +42,7 @@ from ..transport.checkpoint import ALIGNMENT, plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .handover import hand_over
-from .parts import Parts
+from .parts import OwnViews, Parts
 from .recovery import Recovery
 from .schedule import RankInventory, Schedule, checkpoint_specs, schedules, share_specs, without_replaced_copies
 from .sender import Sender, SendPlan
@@ -91,14 +91,13 @@ class Job:
 
 @dataclass(frozen=True)
 class _Plan:
-    """One rank's plan for a publish. It is reused as long as no rank's `inputs` change."""
+    """One rank's plan for a publish. It is reused as long as no rank's inputs change."""
 
     schedule: Schedule | None
     """None if the leader has the whole model."""
     layout: bytes = b""
     """Empty if the leader makes an ordinary publish."""
     on_device: bool = False
-    inputs: object = None
     sending: SendPlan | None = None
     size_bytes: int = 0
     specs: Mapping[str, Spec] = field(default_factory=dict)
@@ -130,6 +129,9 @@ class ShardedPublisher:
         self.shard_bytes = shard_bytes
         self.patience = retry_s if isinstance(retry_s, Patience) else Patience(Client(socket), retry_s)
         self.plan: _Plan | None = None
+        self.inputs: object = None
+        """What this rank has contributed to `plan`."""
+        self.own_views: OwnViews = {}
         self.latest: tuple[bytes, Known | None] = b"", None
         """The root hash of the latest version's layout, and its tensors."""
         self.published: tuple[messages.Welcome, Mapping[str, Spec]] | None = None
@@ -393,8 +395,12 @@ class _Publish:
                     f"stream {self._publisher.stream} keeps the served scales, which a rank of 0.4.0 cannot",
                     remedy="upgrade every rank, or set PATCHSWARM_SCALES=fresh to round all weights again",
                 )
-            self._parts = Parts(self._export)
-            return known is not None and known.inputs == self._inputs()
+            self._parts = Parts(self._export, self._publisher.own_views)
+            self._publisher.own_views, inputs = self._parts.own_views, self._inputs()
+            if known is None or inputs != self._publisher.inputs:
+                return False
+            self._publisher.inputs = inputs  # the next publish has these very specs, and need not compare them
+            return True
 
         def check(unchanged: list[bool]) -> bool:
             if known is not None and all(unchanged):
@@ -406,7 +412,7 @@ class _Publish:
         plan = self._new_plan()
         if self._needs_rule and plan.schedule is not None and (quantizer := self._export.quantization):
             hand_over(self._group, self._new_exchange(plan.schedule).read_served, quantizer.served.whole)
-        self._publisher.plan = plan
+        self._publisher.plan, self._publisher.inputs = plan, self._inputs()
         return plan
 
     def _check(self, specs: Mapping[str, Spec], layout: bytes, departures: Mapping[str, Sequence[str]]) -> None:
@@ -428,7 +434,7 @@ class _Publish:
     def _inputs(self) -> object:
         export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}
         files = {path: len(data) for path, data in export.side_files.items()}
-        blocks = export.quantization and {each.stored_block for each in export.quantization.weights.values()}
+        blocks = export.quantization and export.quantization.stored_blocks
         options = export.metadata, export.stem, blocks, self._job.gather
         return nodes, self._group.root, options, files, inventory_of(export, self._parts)
 
@@ -467,7 +473,7 @@ class _Publish:
             return [_Plan(each, layout, any(each.on_device for each in inventories)) for each in scheduled]
 
         plan = self._group.scatter("planning the checkpoint", offer, decide, partial(share_specs, seen={}))
-        plan = replace(plan, inputs=self._inputs(), specs=specs, generated=generated, departures=departures)
+        plan = replace(plan, specs=specs, generated=generated, departures=departures)
         if plan.schedule is None or not plan.layout:
             return plan
         layout = decode_layout(plan.layout)
