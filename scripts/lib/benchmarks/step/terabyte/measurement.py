@@ -42,6 +42,7 @@ class _Head:
 
     def __init__(self, node: Node, connection: socket.socket, recipe: Recipe) -> None:
         self._node, self._connection = node, connection
+        self.clocks = Meter.of(node)
         connection.connect(str(node.home / head.SOCKET))
         connection.sendall(msgspec.json.encode(recipe) + b"\n")
 
@@ -70,7 +71,9 @@ def steps(setup: Setup, layers: int) -> list[Figures]:
         recipe = Recipe(str(zeros), moe, setup.share, typical_steps(setup.share).tolist())
         changes = recipe.changes()
 
-        enrol(fleet, "head", setup, {"slots": 1}).daemon = (*_MODULE, head.__name__, "daemon")
+        enrol(fleet, "head", setup, {"slots": 1})
+        preload = meter.counting_gil(fleet.head.log.with_suffix(".gil")) if setup.count_gil else ()
+        fleet.head.daemon = (*preload, *_MODULE, head.__name__, "daemon")
         fleet.head.start()
         seeder = _Head(fleet.head, stack.enter_context(socket.socket(socket.AF_UNIX)), recipe)
         start = seeder.make()
@@ -134,11 +137,11 @@ def _follow(host: Node, seeder: _Head, end: Made, changes: synthetic.Changes) ->
     meter.wait_until_idle([clocks], _QUIET_S)
     with meter.sampling(clocks.heap_bytes) as heap, meter.sampling(clocks.resident_bytes) as resident:
         before, began, began_cpu_s = clocks.read(), time.monotonic(), time.thread_time()
-        system_s = clocks.system_s()
+        system_s, seeded = clocks.system_s(), seeder.clocks.read()
         announcing = threading.Timer(_QUIET_S, seeder.announce)  # the reader waits first, as a gateway does
         announcing.start()
         delta = host.client.delta(*versions, wait_s=TIMEOUT_S, relative=True)
-        figures = spent("host until delta", before, clocks.read())
+        figures = spent("host until delta", before, clocks.read()) | spent("seeder", seeded, seeder.clocks.read())
         figures["host system"] = clocks.system_s() - system_s
         figures |= {"wall": time.monotonic() - began - _QUIET_S, "reader": time.thread_time() - began_cpu_s}
         reach(host, end.version)
