@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from ....protocol.codec.kernels.bits import kernel, leaf_kernel, prefetch
+from ....protocol.codec.kernels.bits import LANES, atleast64, kernel, leaf_kernel, lowest_bit, prefetch, prefetch64
 from ....protocol.codec.kernels.memory import array_at, frozen_at, load_at
 
 BLOCK: Final = 512
@@ -46,23 +46,45 @@ def _count_below(indices: Any, width: Any, count: Any, limit: Any) -> Any:
     return low
 
 
+@leaf_kernel
+def _pick_as(items: Any, chosen: Any, out: Any) -> None:
+    picked = array_at(out, chosen.size, items)
+    for k in range(chosen.size):
+        picked[k] = items[chosen[k]]
+
+
+@leaf_kernel
+def _pick(items: Any, width: Any, chosen: Any, out: Any) -> None:
+    """Compute `out[:] = items[chosen]`, given the addresses of two arrays of integers of `width` bytes."""
+    if width == 1:
+        _pick_as(array_at(items, 0, np.uint8), chosen, out)
+    elif width == 2:
+        _pick_as(array_at(items, 0, np.uint16), chosen, out)
+    elif width == 4:
+        _pick_as(array_at(items, 0, np.uint32), chosen, out)
+    else:
+        _pick_as(array_at(items, 0, np.uint64), chosen, out)
+
+
 @kernel
-def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, positions: Any, targets: Any, ends: Any) -> Any:
+def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, out: Any, targets: Any, ends: Any) -> Any:
     """Map a delta's changed indices to offsets in the parameters, until all are done or the outputs are full.
 
     A row of `work` is one placement: the address of its tensor's changed indices, their width (4 or 8 bytes), their
-    count, the position of the tensor's first value in the delta's body, the placement's source offset, its target
-    offset, and its row of `shapes`. The address must point to that many ascending indices. A row of `shapes` is a range
-    of `axes`, a range of `copies` (the target offsets at which a value is repeated), and the extent in the source.
+    count, the address of as many values, the placement's source offset, its target offset, and its row of `shapes`. The
+    indices must ascend. A row of `shapes` is a range of `axes`, a range of `copies` (the target offsets at which a
+    value is repeated), and the extent in the source.
 
-    For each write, `positions` gets the value's position and `targets` its offset. Both must have room for `BLOCK`
-    changes with all their copies. Returns the number of writes, and stores it in `ends` after each row. `cursor` holds
-    the row and the change at which the next call continues.
+    `targets` gets the offset of each write. `out` has the width of the values, the address that gets them, and either 0
+    or the address that gets their indices, which must then have one width. All three must have room for the same number
+    of writes, and at least for `BLOCK` changes with all their copies. Returns the number of writes, and stores it in
+    `ends` after each row. `cursor` holds the row and the change at which the next call continues.
 
     Coordinates are computed in doubles, which are exact below 2**50 and, unlike integer division, are vectorised.
     """
     size: Any = 0
-    rests, offsets = np.empty(BLOCK), np.empty(BLOCK)
+    value_width, own_values, own_indices = out[0], out[1], out[2]
+    rests, offsets = np.zeros(BLOCK), np.zeros(BLOCK)
     inside, chosen = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.uint32)
     for row in range(cursor[0], work.shape[0]):
         indices, width, count, values = work[row, 0], work[row, 1], work[row, 2], work[row, 3]
@@ -90,18 +112,24 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
                     coordinate = np.floor((rests[k] + 0.5) * inverse)
                     rests[k] -= coordinate * stride
                     offsets[k] += coordinate * step if coordinate < length else _OUTSIDE
-            for k in range(block):
-                inside[k] = (offsets[k] >= 0) & (rests[k] == 0)
-            own = np.uint64(0)
-            for k in range(block):  # without a branch: which changes are inside is unpredictable
-                chosen[own] = k
-                own += np.uint64(inside[k])
+            for k in range(BLOCK):
+                inside[k] = (offsets[k] >= 0) & (rests[k] == 0) & (k < block)
+            own = 0
+            for k in range(0, block, LANES):
+                prefetch64(frozen_at(indices + (first + BLOCK + k) * width, 0, np.uint32), 0)
+                prefetch64(frozen_at(values + (first + BLOCK + k) * value_width, 0, np.uint16), 0)
+                flags = atleast64(inside, k, np.uint8(1))
+                while flags:
+                    chosen[np.uint64(own)] = k + lowest_bit(flags)
+                    flags, own = flags & flags - np.uint64(1), own + 1
             for copy in range(first_copy, end_copy):
                 base = target + copies[copy]
-                for k in range(np.int64(own)):
-                    at = np.uint64(size + k)
-                    positions[at], targets[at] = values + first + chosen[k], base + np.int64(offsets[chosen[k]])
-                size += np.int64(own)
+                for k in range(own):
+                    targets[np.uint64(size + k)] = base + np.int64(offsets[chosen[k]])
+                _pick(values + first * value_width, value_width, chosen[:own], own_values + size * value_width)
+                if own_indices:
+                    _pick(indices + first * width, width, chosen[:own], own_indices + size * width)
+                size += own
         cursor[1], ends[row] = 0, size
     cursor[0] = work.shape[0]
     return size
@@ -140,15 +168,6 @@ def exchange(span: Any, width: Any, indices: Any, values: Any, out: Any) -> None
 
 
 @leaf_kernel
-def shift_runs(numbers: Any, ends: Any, shifts: Any) -> None:
-    """Add `shifts[i]` to the `numbers` from `ends[i - 1]` up to `ends[i]`."""
-    for run in range(ends.size):
-        own, shift = numbers[ends[run - 1] if run else 0 : ends[run]], shifts[run]
-        for k in range(own.size):
-            own[k] += shift
-
-
-@leaf_kernel
 def gather(addresses: Any, width: Any, out: Any) -> None:
     """Read one integer per address into `out`. Each address must point to `width` readable bytes."""
     for k in range(addresses.size):
@@ -157,8 +176,7 @@ def gather(addresses: Any, width: Any, out: Any) -> None:
 
 def warm_up() -> None:
     """Compile or load the kernels now. Compiling takes seconds, which must not fall into a pause."""
-    table, vector = np.zeros((0, 8), np.int64), np.zeros(2, np.int64)
+    table, vector = np.zeros((0, 8), np.int64), np.zeros(3, np.int64)
     locate(table, table, table, vector, vector, vector, vector, vector)
     exchange(0, 1, vector[:0], 0, 0)
-    shift_runs(vector, vector[:0], vector)
     gather(vector[:0], 1, vector)

@@ -212,10 +212,8 @@ class Patcher:
         rows, entries = self.table.changed_rows(delta)
         writes = []
         for group in self.groups(rows):
-            width = group.kind.source.itemsize
-            values = body[: body.size // width * width].view(f"u{width}")
-            for each in self.table.locate(delta, rows[group.members], entries[group.members], group.starts):
-                taken = torch.from_numpy(values.take(each.values).view(np.uint8)).view(group.kind.source)
+            for each in self.table.locate(delta, rows[group.members], entries[group.members], group.starts, body=body):
+                taken = torch.from_numpy(each.values.view(np.uint8)).view(group.kind.source)
                 writes += group.elements(each.rows, each.ends, each.targets, taken)
         return writes
 

@@ -225,18 +225,10 @@ class Readback:
 
     def _batches(self, delta: Delta, entry: Indices, group: Group, rows: Indices, starts: Indices) -> Iterator[Batch]:
         """Map the changes of rows that have one form and one width of indices. `entry` has each row's tensor."""
-        from . import kernels  # brings numba
-
-        columns, form, width = delta.columns, self._forms[self._form[rows[0]]], group.kind.source.itemsize
-        index_width = int(columns.index_widths[entry[rows[0]]])
-        steps, indices = _words(delta.body, f"u{width}"), _words(delta.body, f"i{index_width}")
+        form = self._forms[self._form[rows[0]]]
         for each in self.table.locate(delta, rows, entry[rows], starts, form.offsets.size):
-            listed = entry[each.rows]
-            shifts = columns.indices_at[listed] // index_width - columns.values_at[listed] // width
-            own_steps = steps.take(each.values)
-            kernels.shift_runs(each.values, each.ends, shifts)
-            taken = indices.take(each.values), own_steps
-            yield Batch(group, form, each.rows, each.ends, columns.kinds[listed], each.targets, *taken)
+            kinds = delta.columns.kinds[entry[each.rows]]
+            yield Batch(group, form, each.rows, each.ends, kinds, each.targets, each.indices, each.values)
 
     def is_summed(self, cursor: Cursor, indices: NDArray[Any]) -> NDArray[np.bool_]:
         """Return which of some checkpoint indices in the cursor's row lie before the cursor."""
@@ -259,8 +251,3 @@ class Readback:
         work = np.stack([*where, begin, end, bits[rows], np.arange(rows.size)], axis=1)
         sums[rows] += self._devices.sums(*self._patcher.memory(rows), work, self._plans, rows.size)
         return stop
-
-
-def _words(body: NDArray[np.uint8], dtype: str) -> NDArray[Any]:
-    width = np.dtype(dtype).itemsize
-    return body[: body.size // width * width].view(dtype)

@@ -15,7 +15,6 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     number, vector, table = types.int64, types.int64[::1], types.int64[:, ::1]
     return [
         (kernels.locate, (table, table, table, *[vector] * 5)),
-        (kernels.shift_runs, (vector, vector, vector)),
         (kernels.exchange, (number, number, vector, number, number)),
         (kernels.gather, (vector, number, vector)),
         (numba_kernel.add_sums, (table, vector, types.uint64[::1])),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from ...client.delta import Delta
 from ..checkpoint import Format, MappedCheckpoint, describe, formats_of
@@ -43,8 +44,10 @@ class Shape(NamedTuple):
 class Located(NamedTuple):
     """A batch of a delta's changes, with their target offsets."""
 
-    values: Indices
-    """The index of each new value in the delta's body, viewed as an array of the values' dtype."""
+    values: NDArray[Any]
+    """The new values or the steps, as unsigned integers."""
+    indices: NDArray[Any]
+    """For steps, their indices in the checkpoint's tensors. Otherwise empty."""
     targets: Indices
     rows: Indices
     ends: Indices
@@ -153,21 +156,32 @@ class PlacementTable:
         return np.fromiter(numbers, np.int64)
 
     def locate(
-        self, delta: Delta, rows: Indices, entries: Indices, starts: Indices, reads: int = 1
+        self,
+        delta: Delta,
+        rows: Indices,
+        entries: Indices,
+        starts: Indices,
+        reads: int = 1,
+        body: NDArray[np.uint8] | None = None,
     ) -> Iterator[Located]:
         """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units.
 
-        Batches are smaller if the caller `reads` several units for each change.
+        Batches are smaller if the caller `reads` several units for each change. New values come from `body`. Without
+        it, the batches have the delta's steps and indices. What the batches take must have one width in all rows.
         """
         from . import kernels  # brings numba
 
-        columns = delta.columns
+        columns, source = delta.columns, delta.body if body is None else body
+        (width,) = np.flatnonzero(np.bincount(columns.value_widths[entries])).tolist()
+        index_width = int(columns.index_widths[entries].max())
+        if (columns.values_at[entries] + columns.counts[entries] * width > source.size).any():
+            raise ValueError("the delta's values lie outside its body")
         work = np.stack(
             [
                 delta.body.ctypes.data + columns.indices_at[entries],
                 columns.index_widths[entries],
                 columns.counts[entries],
-                columns.values_at[entries] // columns.value_widths[entries],
+                source.ctypes.data + columns.values_at[entries],
                 self.source_offset[rows],
                 starts + self.target_offset[rows],
                 self.shape[rows],
@@ -178,12 +192,13 @@ class PlacementTable:
         copies = (shapes[:, 3] - shapes[:, 2])[self.shape[rows]]
         room = max(min(BATCH // reads, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
         cursor, ends = np.zeros(2, np.int64), np.empty(rows.size, np.int64)
-        values = np.empty(room, np.int64)
         while (first := int(cursor[0])) < rows.size:
-            targets = np.empty(room, np.int64)
-            if size := kernels.locate(work, *self._geometry, cursor, values, targets, ends):
+            targets, values = np.empty(room, np.int64), np.empty(room, f"u{width}")
+            indices = np.empty(room if body is None else 0, f"i{index_width}")
+            out = np.array([width, values.ctypes.data, indices.size and indices.ctypes.data], np.int64)
+            if size := kernels.locate(work, *self._geometry, cursor, out, targets, ends):
                 done = slice(first, int(cursor[0]) + 1)
-                yield Located(values[:size], targets[:size], rows[done], ends[done].copy())
+                yield Located(values[:size], indices[:size], targets[:size], rows[done], ends[done].copy())
 
 
 def merged(axes: Sequence[Axis]) -> tuple[Axis, ...]:
