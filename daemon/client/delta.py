@@ -31,6 +31,8 @@ THREAD_CHANGES: Final = 1 << 19
 
 _INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
 _CHECKED: Final = 1 << 20
+_COMPILED_CHANGES: Final = 1 << 24
+"""A relative delta of this size is checked by a kernel. Its reader needs numba anyway, to take the steps."""
 _KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
 
 T = TypeVar("T")
@@ -85,6 +87,9 @@ class Tensors:
 
     def __init__(self, encoded: bytes) -> None:
         self.listed = msgspec.msgpack.decode(encoded, type=mapped_delta.Tensors)
+        self.names = np.array([name for name, _ in self.listed], object)
+        if len(set(self.names)) != len(self.listed):
+            raise LocalError("the daemon sent a delta that lists a tensor twice")
         self.widths, self.limits = _pairs(map(cache(_width_and_count), (each for _, each in self.listed)))
 
 
@@ -96,8 +101,6 @@ class Delta(Mapping[str, Changed]):
 
     body: NDArray[np.uint8]
     """(n,) uint8: the indices and values, each aligned. A relative delta may have other bytes between them."""
-    formats: dict[str, tuple[str, tuple[int, ...]]]
-    """The safetensors dtype and the shape of each changed tensor."""
     relative: bool
     """Whether it has steps instead of values."""
 
@@ -123,10 +126,11 @@ class Delta(Mapping[str, Changed]):
             rows = np.frombuffer(header.rows, "<i8").reshape(-1, len(mapped_delta.COLUMNS)).T.copy()
             numbers, counts, indices_at, index_widths, values_at, kinds, *sums = rows
             tensors = _tensors(header.tensors)
-            self.formats = dict(map(tensors.listed.__getitem__, numbers.tolist()))
+            is_changed = np.zeros(len(tensors.listed), bool)
+            is_changed[numbers] = True
         except (struct.error, msgspec.DecodeError, ValueError, IndexError) as error:
             raise LocalError(f"the daemon sent a delta whose header does not decode ({error})") from None
-        if len(self.formats) != numbers.size:
+        if np.count_nonzero(is_changed) != numbers.size:
             raise LocalError("the daemon sent a delta that lists a tensor twice")
         self._words, self.size_bytes, self.relative = header.words, header.size_bytes, True
         self.body, self.numbering = raw[:at], (tensors, numbers)
@@ -175,7 +179,9 @@ class Delta(Mapping[str, Changed]):
                 numbers = self.body[: self.body.size // width * width].view(f"<i{width}")
                 first = columns.indices_at[rows] // width
                 end = first + counts[rows]
-                valid[rows] = _rise(numbers, first, end) & (numbers[first] >= 0) & (numbers[end - 1] < limits[rows])
+                is_large = self.relative and counts.sum() >= _COMPILED_CHANGES
+                rise = _rise_compiled if is_large and width == 4 else _rise
+                valid[rows] = rise(numbers, first, end) & (numbers[first] >= 0) & (numbers[end - 1] < limits[rows])
         self._require(valid, "with invalid indices")
         if self.relative:
             self._require((columns.kinds >= 0) & (columns.kinds < len(Kind)), "with an unknown kind")
@@ -198,6 +204,13 @@ class Delta(Mapping[str, Changed]):
             raise LocalError(f"the daemon sent a delta {problem} for {list(self)[int(valid.argmin())]!r}")
 
     @cached_property
+    def formats(self) -> dict[str, tuple[str, tuple[int, ...]]]:
+        """The safetensors dtype and the shape of each changed tensor."""
+        assert self.numbering is not None, "`_read_file` sets them"
+        tensors, numbers = self.numbering
+        return dict(map(tensors.listed.__getitem__, numbers.tolist()))
+
+    @cached_property
     def _rows(self) -> dict[str, int]:
         return {name: row for row, name in enumerate(self.formats)}
 
@@ -214,10 +227,13 @@ class Delta(Mapping[str, Changed]):
         return name in self.formats
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self.formats)
+        if self.numbering is None:
+            return iter(self.formats)
+        tensors, numbers = self.numbering
+        return iter(tensors.names[numbers])
 
     def __len__(self) -> int:
-        return len(self.formats)
+        return len(self.numbering[1] if self.numbering else self.formats)
 
     @property
     def stream(self) -> str:
@@ -304,6 +320,18 @@ def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64
     places = np.sort(np.concatenate(falls))
     rising: NDArray[np.bool_] = places.searchsorted(first, "right") == places.searchsorted(end)
     return rising
+
+
+def _rise_compiled(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64]) -> NDArray[np.bool_]:
+    """Do the same for int32, in one pass."""
+    from ...protocol.codec.decode.stepping import count_falls  # brings numba
+
+    totals, falls = (end - first).cumsum(), np.empty_like(first)
+    threads = reader_threads(int(totals[-1]))
+    bounds = [*totals.searchsorted(totals[-1] * np.arange(threads) // threads), first.size]
+    parts = itertools.starmap(slice, itertools.pairwise(bounds))
+    for_each(lambda own: count_falls(numbers.ctypes.data, first[own], end[own], falls[own]), parts, threads)
+    return ~falls.astype(bool)
 
 
 def _decoded(text: bytes | msgspec.Raw, kind: type[T]) -> T:

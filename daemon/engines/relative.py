@@ -102,9 +102,10 @@ class RelativeMap:
         self._warm_up()
 
     def _warm_up(self) -> None:
-        from ...protocol.codec.decode.stepping import take_steps  # brings numba
+        from ...protocol.codec.decode.stepping import count_falls, take_steps  # brings numba
 
         take_steps(np.empty((0, 8), np.int64))
+        count_falls(0, *np.empty((3, 0), np.int64))
         _ = self.fed.verifier
 
 

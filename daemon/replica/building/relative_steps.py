@@ -308,4 +308,4 @@ def _check_tensors(before: Layout, layout: Layout, patch: Transition) -> None:
 def _regions(layout: Layout) -> NDArray[np.int64]:
     regions = [region for file in layout.files for region in file.regions]
     kinds = [each.kind if each.role is Role.TENSOR else NO_TENSOR for each in regions]
-    return np.array([kinds, [each.size for each in regions]], np.int64).T
+    return np.array([kinds, [each.size for each in regions]], np.int64).T.copy()

@@ -14,13 +14,14 @@ from numpy.typing import NDArray
 from ...dtypes import BITS, Kind
 from ..format.ulp import order_of
 from ..hashing.element_sum import term
-from ..kernels.bits import helper, leaf_kernel
+from ..kernels.bits import LANES, helper, leaf_kernel, prefetch64
 from ..kernels.memory import address_of, array_at, element_at, frozen_at, store_element
 
 # The columns of a row, which is some changes of one tensor. INDICES, STEPS, OLD and NEW are addresses of COUNT numbers.
 # The indices have INDEX_WIDTH bytes each, and the others have WIDTH.
 KIND, COUNT, INDEX_WIDTH, WIDTH, INDICES, STEPS, OLD, NEW = range(8)
 
+_AHEAD: Final = 16 * LANES
 _BITS: Final = np.array([BITS[kind] for kind in Kind], np.int64)
 _FLIPS: Final = np.array([int(order_of(kind).flip) >> order_of(kind).step_shift for kind in Kind], np.uint64)
 
@@ -80,6 +81,22 @@ def move_rows(rows: Any, out: Any) -> None:
             out[number] = _move_whole(row, frozen_at(row[OLD], 0, np.uint8))
         else:
             out[number] = _move_lanes(row)
+
+
+@leaf_kernel
+def count_falls(address: Any, firsts: Any, ends: Any, out: Any) -> None:
+    """For each range of the int32 indices at `address`, count those that do not exceed the one before them."""
+    for number in range(firsts.size):
+        indices = frozen_at(address + 4 * firsts[number], ends[number] - firsts[number], np.int32)
+        at = falls = 0
+        while at + LANES < indices.size:
+            prefetch64(indices, at + _AHEAD)
+            for j in range(LANES):
+                falls += indices[np.uint64(at + j + 1)] <= indices[np.uint64(at + j)]
+            at += LANES
+        for j in range(at + 1, indices.size):
+            falls += indices[j] <= indices[j - 1]
+        out[number] = falls
 
 
 def take_steps(rows: NDArray[np.int64]) -> NDArray[np.uint64]:

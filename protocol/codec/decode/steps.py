@@ -7,7 +7,6 @@ here: whoever takes the steps checks the element sums instead.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -18,7 +17,7 @@ from ...errors import CodecError
 from ..format.bitstream import read_events
 from ..format.record import SPARSE, STEPS, Reader
 from ..format.ulp import frozen, order_of, unpack_nibbles, unzigzag_steps
-from ..kernels.bits import kernel
+from ..kernels.bits import kernel, leaf_kernel
 from ..kernels.memory import copy_bytes, start_of
 from .batches import MAX_EVENTS, Batch, take_segments
 from .chunk_index import (
@@ -44,6 +43,8 @@ NO_TENSOR: Final = -1
 """The kind of a region whose changes are ignored."""
 
 _MAX_ELEMENTS: Final = 1 << 31  # one more record still fits 32-bit positions
+_TAKEN: Final = -1
+_NO_REGION, _MISFIT, _BANDED, _REPLACED = range(-4, 0)
 
 Allocate = Callable[[int], NDArray[np.uint8]]
 
@@ -62,20 +63,16 @@ def index_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.in
     Raises NeedsValuesError, and CodecError if the framing is malformed or a record does not fit its regions.
     """
     index = index_chunk(contents)
-    records, (numbers, offsets, sizes) = index.records, index.segments.T
-    if numbers.max(initial=-1) >= len(regions):
-        raise CodecError(f"a record names region {numbers.max()} of {len(regions)}")
-    kinds, room = regions[numbers].T
-    owners = np.repeat(np.arange(len(records)), records[:, END] - records[:, FIRST])[kinds != NO_TENSOR]
-    if (offsets > room - sizes).any() or (records[owners, KIND] != kinds[kinds != NO_TENSOR]).any():
+    kept = keep_steps(index.records, index.segments, np.ascontiguousarray(regions))
+    if kept == _NO_REGION:
+        raise CodecError(f"a record names region {index.segments[:, 0].max()} of {len(regions)}")
+    if kept == _MISFIT:
         raise CodecError("a record does not have the kind or the size of its region")
-    records = records[np.bincount(owners, minlength=len(records)) > 0]
-    records = records[(records[:, TYPE] != SPARSE) | (records[:, EVENTS] > 0)]
-    if (records[:, BANDS] > 1).any():
+    if kept == _BANDED:
         raise NeedsValuesError("has several bands, which `bands = 1` on the head would avoid")
-    if ((records[:, TYPE] != SPARSE) & (records[:, TYPE] != STEPS)).any():
+    if kept == _REPLACED:
         raise NeedsValuesError("replaces the values of a tensor")
-    return replace(index, records=records)
+    return ChunkIndex(index.data, index.records[:kept], index.segments, index.cuts, index.entries)
 
 
 def decode_steps(
@@ -87,16 +84,16 @@ def decode_steps(
     `allocate(size)` gives the aligned bytes for the positions and the steps.
     """
     index = index_steps(contents, regions)
-    is_sparse = index.records[:, TYPE] == SPARSE
-    for row in index.records[~is_sparse]:
-        yield _dense(index, row, allocate)
-    for kind in set(index.records[is_sparse, KIND].tolist()):
-        own = index.records[is_sparse & (index.records[:, KIND] == kind)]
-        groups = own[:, ELEMENTS].cumsum() // _MAX_ELEMENTS
-        if allocate is _on_heap:  # any other keeps all batches, so small ones would save nothing
-            groups += own[:, EVENTS].cumsum() // MAX_EVENTS
-        for records in np.split(own, np.flatnonzero(groups[1:] != groups[:-1]) + 1):
-            yield _sparse(index, Kind(kind), records, allocate)
+    # Any other allocator keeps all batches, so small ones would save nothing.
+    most_events = MAX_EVENTS if allocate is _on_heap else 2 * _MAX_ELEMENTS
+    records, segments, first = np.empty_like(index.records), np.empty_like(index.segments), 0
+    while first < len(records):
+        first, count, used, events = take_batch(index.records, index.segments, first, most_events, records, segments)
+        if records.item(0, TYPE) == SPARSE:
+            yield _sparse(index, records[:count], segments[:used], events, allocate)
+        else:
+            yield _dense(index, records[0], allocate)
+        segments = segments[used:]
 
 
 def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> Batch:
@@ -110,16 +107,59 @@ def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> Bat
     return Batch(record.kind, index.segments[row[FIRST] : row[END]], None, None, steps)
 
 
-def _sparse(index: ChunkIndex, kind: Kind, records: NDArray[np.int64], allocate: Allocate) -> Batch:
-    order, segments = order_of(kind), np.empty_like(index.segments)
-    segments = segments[: take_segments(records, index.segments, segments)]
-    positions = allocate(4 * int(records[:, EVENTS].sum())).view(np.uint32)
-    steps = allocate(order.dtype.itemsize * positions.size).view(order.dtype)
+def _sparse(
+    index: ChunkIndex, records: NDArray[np.int64], segments: NDArray[np.int64], events: int, allocate: Allocate
+) -> Batch:
+    order = order_of(kind := Kind(records.item(0, KIND)))
+    positions = allocate(4 * events).view(np.uint32)
+    steps = allocate(order.dtype.itemsize * events).view(order.dtype)
     if not read_steps(index.data, records, index.entries, max(BITS[kind].bit_length(), 3), positions, steps):
         raise CodecError("a record's streams do not decode")
     if order.step_shift:
         steps *= 1 << order.step_shift
     return Batch(kind, segments, positions, None, steps, len(records))
+
+
+@leaf_kernel
+def keep_steps(records: Any, segments: Any, regions: Any) -> Any:
+    """Move the records that change tensors to the front. Return their number, or the lowest code of a problem."""
+    kept = problem = 0
+    for row in records:
+        in_tensor = False
+        for segment in segments[row[FIRST] : row[END]]:
+            if segment[0] >= len(regions):
+                return _NO_REGION
+            kind, size = regions[segment[0], 0], regions[segment[0], 1]
+            in_tensor |= kind != NO_TENSOR
+            if segment[1] > size - segment[2] or (kind != NO_TENSOR and row[KIND] != kind):
+                problem = _MISFIT
+        if in_tensor and (row[TYPE] != SPARSE or row[EVENTS] > 0):
+            if row[BANDS] > 1:
+                problem = min(problem, _BANDED)
+            if row[TYPE] != SPARSE and row[TYPE] != STEPS:
+                problem = min(problem, _REPLACED)
+            copy_bytes(start_of(records[kept]), start_of(row), row.nbytes)
+            kept += 1
+    return problem or kept
+
+
+@leaf_kernel
+def take_batch(records: Any, segments: Any, first: Any, most_events: Any, own: Any, own_segments: Any) -> Any:
+    """Copy the record `first` to `own`, and if it is sparse, later ones of its kind. Mark them as taken in `records`.
+
+    Returns the first record that is left, and the numbers of the batch's records, segments and events.
+    """
+    count = events = elements = 0
+    type_, kind = records[first, TYPE], records[first, KIND]
+    for row in records[first : len(records) if type_ == SPARSE else first + 1]:
+        if row[TYPE] == type_ and row[KIND] == kind:
+            if count and (events + row[EVENTS] > most_events or elements >= _MAX_ELEMENTS):
+                break
+            copy_bytes(start_of(own[count]), start_of(row), row.nbytes)
+            count, events, elements, row[TYPE] = count + 1, events + row[EVENTS], elements + row[ELEMENTS], _TAKEN
+    while first < len(records) and records[first, TYPE] == _TAKEN:
+        first += 1
+    return first, count, take_segments(own[:count], segments, own_segments), events
 
 
 @kernel

@@ -3,6 +3,7 @@
 import contextlib
 from dataclasses import replace
 
+import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -12,15 +13,16 @@ from support.codec import changed_copy, random_bytes, spans_of
 from support.examples import examples
 from support.relative import steps_between
 
+from patchswarm.daemon.client import delta as reader
 from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
 from patchswarm.daemon.client.errors import LocalError
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.decode import merge, steps
 from patchswarm.protocol.codec.decode.batches import Batch
 from patchswarm.protocol.codec.decode.chunk_index import KIND, index_chunk
 from patchswarm.protocol.dtypes import SAFETENSORS_KINDS, WIDTHS, Kind
 from patchswarm.protocol.errors import CodecError
-from patchswarm.protocol.mapped_delta import PREFIX
+from patchswarm.protocol.mapped_delta import PREFIX, Header
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage.errors import LoadInFullError
 from patchswarm.storage.patch.delta_buffer import DeltaMemory
@@ -162,3 +164,48 @@ def test_a_damaged_mapped_delta_is_refused_or_stays_within_its_tensors(tmp_path)
         else:
             assert all((np.diff(np.r_[-1, each.indices, np.prod(each.shape)]) > 0).all() for each in delta.values())
     assert refused > raw.size
+
+
+@pytest.mark.parametrize("compiled_from", [0, 1 << 24])
+def test_an_index_that_does_not_rise_is_found_at_any_place(tmp_path, monkeypatch, compiled_from):
+    monkeypatch.setattr(reader, "_COMPILED_CHANGES", compiled_from)
+    monkeypatch.setattr(reader, "reader_threads", lambda _: 3)
+    counts = [1, 64, 65, 130, 2]
+    segments = np.array([(n, 0, count) for n, count in enumerate(counts)])
+    batch = Batch(Kind.U8, segments, np.arange(sum(counts), dtype="u4"), None, np.ones(sum(counts), "u1"))
+    delta = delta_of(layout_of("U8", Kind.U8, counts), [[batch]], tmp_path)
+    assert delta.elements == sum(counts)
+    for name, changed in delta.items():
+        for at in range(1, changed.indices.size):
+            changed.indices[at] -= 1
+            with pytest.raises(LocalError, match=f"invalid indices for '{name}'"):
+                Delta(delta.body.base)
+            changed.indices[at] += 1
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_mapped_delta_may_not_list_a_tensor_twice(tmp_path, by_name):
+    batch = Batch(Kind.U8, np.array([(0, 0, 1), (1, 0, 1)]), np.arange(2, dtype="u4"), None, np.ones(2, "u1"))
+    raw = delta_of(layout_of("U8", Kind.U8, [1, 1]), [[batch]], tmp_path).body.base
+    _, at, size = PREFIX.unpack_from(raw.data)
+    header = msgspec.msgpack.decode(raw[at : at + size].data, type=Header)
+    twice = {"tensors": header.tensors.replace(b"t1", b"t0")} if by_name else {"rows": header.rows[:64] * 2}
+    raw.data[at : at + size] = msgspec.msgpack.encode(msgspec.structs.replace(header, **twice))
+    with pytest.raises(LocalError, match="twice"):
+        Delta(raw)
+
+
+@pytest.mark.parametrize("most_events", [1, 1 << 20])
+def test_a_chunk_may_mix_kinds_and_dense_and_sparse_records(monkeypatch, most_events):
+    monkeypatch.setattr(steps, "MAX_EVENTS", most_events)
+    builder, regions, expected = ChunkBuilder(CodecOptions(1), 1 << 20), [], []
+    for n, (kind, share) in enumerate([(Kind.BF16, 0.02), (Kind.F32, 0.02), (Kind.BF16, 0.9)] * 3):
+        new = changed_copy(kind, old := random_bytes(kind, 2000, n), share, n)
+        builder.add([Span(n, kind, 0, old, new)])
+        regions.append((kind, old.size))
+        expected.append(steps_between(kind, *(each.view(f"u{old.size // 2000}") for each in (old, new))))
+    (chunk,), found = builder.take(flush=True), np.zeros((9, 2000), np.int64)
+    for batch in list(steps.decode_steps(chunk.data, np.array(regions))):
+        places = np.arange(batch.new.size) if batch.positions is None else batch.positions
+        found[batch.segments[places // 2000, 0], places % 2000] += batch.new
+    assert np.array_equal(found, expected)
