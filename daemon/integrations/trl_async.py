@@ -23,7 +23,7 @@ from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import declarer_of, metrics_of, patience_of
+from ..trainer.publisher import declarer_of, metrics_of, patience_of, suits_background
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced
@@ -155,6 +155,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
     Args:
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         publish_options: Keyword arguments of PatchswarmCallback, except `every_steps`. `dtype` defaults to "auto".
+            Without `blocking`, steps are published in the background if a turn may lag and RAM has room.
         max_lag: A turn may start on weights this many versions behind the trainer's, but at most `args.max_staleness`.
         served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
@@ -190,6 +191,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._publish._settings_of = partial(engine_settings_of, sampling_mask=args.top_k > 0)  # noqa: SLF001
         self.publisher = self._publish.publisher
         self._blocking = options.get("blocking", True)
+        self._chooses_mode = "blocking" not in options
         self._has_published = False
         self._versions: deque[int] = deque(maxlen=args.max_staleness + 1)
         self._counting = threading.RLock()
@@ -217,6 +219,9 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         start_s = time.monotonic()
         event = (self.args, self.state, self.control)
         if self._has_published:
+            if self._chooses_mode and self._fleet.max_lag:  # without a lag, the next rollouts wait for this version
+                self._blocking = self._publish._blocking = not suits_background(self.publisher)  # noqa: SLF001
+                self._chooses_mode = False
             collective.on_rank_zero(self._advance)
             self._publish.on_step_end(*event, model=self.model, processing_class=self.processing_class)
             if self._blocking:

@@ -30,7 +30,7 @@ _SPARE_TO_KEEP: Final = 2.5
 """The daemon's baseline leaves RAM at 2, and this copy must go first."""
 _FLOOR_BYTES: Final = 1 << 30
 _CHECK_BYTES: Final = 128 << 20
-"""How much is copied between two looks at the free memory. A copy that grows by less counts as the same size."""
+"""How much a copy grows between two looks at the free memory. One that grows by less counts as the same size."""
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = 3600.0
 
@@ -174,7 +174,7 @@ class HostCopy(Files):
         """Write to RAM, or to the disk from the moment that RAM has no room."""
         data = data[:_CHECK_BYTES]
         self._written_bytes += len(data)
-        if self.is_in_ram and self._written_bytes >= self._checked_bytes + _CHECK_BYTES:
+        if self.is_in_ram and self._written_bytes >= max(self._checked_bytes, self._reused_bytes) + _CHECK_BYTES:
             self._check_room()
         if self.is_in_ram:
             with contextlib.suppress(OSError):

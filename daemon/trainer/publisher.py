@@ -179,7 +179,7 @@ class Publisher:
         self._root = Path(staging) if staging is not None else None
         self._names_staging = staging is not None
         self._copy = HostCopy()
-        self._copied_layouts: dict[str, Layout | None] = {}  # of the last background publish, by manifest
+        self._sent_layouts: dict[str, Layout | None] = {}  # of the last whole model that it sent, by manifest
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
         self._patience = Patience(client or Client(), retry_s)
@@ -526,17 +526,19 @@ class Publisher:
         self._check(export.specs, request, export)
         export = _with_checked_basis(export)
         warnings = self._warnings(export.specs, request, export)
+        layout: Layout | None = None
 
         def publish(version: int | None) -> PublishResult:
+            nonlocal layout
             try:
                 channel = self._connect()
             except NoChannelError:
                 with self._stage(export, request) as staged:
                     return self._send_once(staged.path, request, version)
             with channel:
-                return DirectCheckpoint(
-                    self._with_side_files(export, request), self._reader, self._shard_bytes
-                ).publish(
+                checkpoint = DirectCheckpoint(self._with_side_files(export, request), self._reader, self._shard_bytes)
+                layout = checkpoint.layout
+                return checkpoint.publish(
                     channel,
                     label=request.label,
                     version=version,
@@ -547,6 +549,7 @@ class Publisher:
 
         result = Attempts(self._patience, self.stream, self.last).publish(request.label, publish, base=request.base)
         self._last = Last(result.manifest, known_of(export.specs))
+        self._sent_layouts = {result.manifest: layout}
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
     def _counting(self, model: Any, label: str) -> AbstractContextManager[None]:
@@ -678,7 +681,7 @@ class Publisher:
             return self._take(self._stage(source, request), request)
         copy = self._copy = self._copy if self._copy.owner == os.getpid() else HostCopy()
         size_bytes = sum(each.size_bytes for each in source.specs.values()) if isinstance(source, Export) else None
-        previous = self._copied_layouts.get(self.last.manifest) if self.last else None
+        previous = self._sent_layouts.get(self.last.manifest) if self.last else None
         with copy.lock, contextlib.ExitStack() as stack:
             folder = stack.enter_context(contextlib.ExitStack())
             stack.callback(copy.discard)  # before the folder goes, which a spill would bring back
@@ -690,7 +693,7 @@ class Publisher:
         def publish() -> PublishResult:
             with kept:
                 result = self._send_staged(staged, request, partial(self._send_copy, checkpoint))
-            self._copied_layouts = {result.manifest: checkpoint.layout}
+            self._sent_layouts = {result.manifest: checkpoint.layout}
             return result
 
         return publish
@@ -936,6 +939,9 @@ def suits_background(publisher: Publisher) -> bool:
     size_bytes = publisher.last.full_bytes * machines.count(machine) // len(machines) if publisher.last else 0
     is_plain = getattr(publisher.publish_model, "__func__", None) is Publisher.publish_model  # an override must run
     suits = is_plain and size_bytes > 0 and publisher._may_copy_to_ram() and has_room(size_bytes)  # noqa: SLF001
+    if suits and publisher._sent_layouts:  # noqa: SLF001 -- an unsharded copy needs a place to spill to
+        root = publisher._staging()  # noqa: SLF001
+        suits = os.access(root if os.path.isdir(root) else root.parent, os.W_OK | os.X_OK)  # noqa: PTH112 -- never raises
     return all(collective.from_all_ranks(suits))
 
 

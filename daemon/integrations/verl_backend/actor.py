@@ -14,7 +14,7 @@ from ...client.engine_settings import Declaration
 from ...errors import BadInputError
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
-from ...trainer.publisher import Publisher
+from ...trainer.publisher import Publisher, suits_background
 from ..rank_publisher import RankPublisher, Report, numbers_of
 from ..settings import global_rank
 from .options import OPT_IN, Options
@@ -32,7 +32,8 @@ def publish(
     """Publish on every rank.
 
     `process` is verl's Ray actor, which holds a worker for each role. With `background`, this returns after the copy,
-    and rank 0 passes it the finished future and its version numbers.
+    and rank 0 passes it the finished future and its version numbers. Unless `options.blocking` is False, a job that
+    lacks the RAM for a copy finishes the publish first.
     """
     workers = getattr(process, "worker_dict", {"": process}).values()
     worker = next(each for each in workers if getattr(each, "actor", None) is not None)
@@ -46,10 +47,15 @@ def publish(
         worker.patchswarm_rank = RankPublisher(made, base, passed, declaration or Declaration(), OPT_IN)
     rank: RankPublisher = worker.patchswarm_rank
     publisher, arguments = rank.publisher, rank.options | {"label": f"step {step}"}
+    if background is not None and not hasattr(worker, "patchswarm_copies"):
+        worker.patchswarm_copies = options.blocking is False or suits_background(publisher)
     with publisher.metrics.publishing(), _model_of(engine) as model:
-        if background is None:
-            publisher.publish_model(model, **arguments)
-        elif (future := publisher.publish_model_async(model, **arguments)) and global_rank() == 0:
+        if background is not None and worker.patchswarm_copies:
+            future = publisher.publish_model_async(model, **arguments)
+        else:
+            future = Future()
+            future.set_result(publisher.publish_model(model, **arguments))
+        if background is not None and future is not None and global_rank() == 0:
             future.add_done_callback(lambda finished: background(finished, numbers_of(publisher.last)))
     return rank.report()
 

@@ -1,11 +1,12 @@
 """Connect verl's trainers to a fleet outside Ray.
 
-verl's registries cover the replicas, which here own no process. Two things have no extension point, so their methods
+verl's registries cover the replicas, which here own no process. Three things have no extension point, so their methods
 are wrapped in the process that creates the replicas:
 
 - `LLMServerManager.get_client`: verl's clients hide the trajectory's ID from the server, and assume that a request is
   answered by one version.
 - `CheckpointEngineManager.update_weights`: it aborts generation, and gives a backend only gathered tensors.
+- `PPOTrainer.on_train_end`: the epochs can run out before the last step, while a publish runs in the background.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -89,6 +91,7 @@ class FleetReplica(RolloutReplica):
         given = OmegaConf.select(config, "engine_kwargs.patchswarm", default=OmegaConf.create())
         self.options = options_of(OmegaConf.to_container(given, resolve=True))
         self._last_step = _last_step(config)
+        self._is_async = _is_async(config)
         self._rewards = OmegaConf.select(config, "...reward.reward_model", default={})
         self.ledger: Any = None
 
@@ -130,7 +133,9 @@ class FleetReplica(RolloutReplica):
         if not earlier:
             Endpoint.of(self.options.endpoint, None, self.options.ca_file, self.options.timeout_s).checked()
         # Ray ends the workers with the job, so the last publish must not run in the background.
-        blocks = self.options.blocking or not earlier or step == self._last_step
+        if (blocking := self.options.blocking) is None:  # `_finish` can end only a trainer that is an actor
+            blocking = not (self._is_async and self._last_step and ray.get_runtime_context().get_actor_id())
+        blocks = blocking or not earlier or step == self._last_step
         trainer = None if blocks else ray.get_runtime_context().current_actor
         background = None if blocks else functools.partial(_finish, self.ledger, trainer, step)
         call = actor.publish, self.options, step, background, self.setup.declaration
@@ -161,6 +166,13 @@ class FleetAdapter(BaseRollout):
         )
 
 
+def _is_async(rollout: Any) -> bool:
+    """Return whether the job trains on while the fleet generates."""
+    mode = OmegaConf.select(rollout, "...trainer.v1.trainer_mode", default="sync")
+    is_v1 = OmegaConf.select(rollout, "...trainer.use_v1", default=False)
+    return bool(is_v1) and mode in {"colocate_async", "separate_async"}
+
+
 def _last_step(rollout: Any) -> int | None:
     """Return the job's last step. verl has already counted its optimizer updates, of which a step can make several."""
     updates = OmegaConf.select(rollout, "..actor.optim.total_training_steps", default=None)
@@ -182,9 +194,20 @@ def _fleet_in(replicas: list[Any]) -> FleetReplica | None:
     return next((each for each in replicas if isinstance(each, FleetReplica)), None)
 
 
+def _flushing(on_train_end: Callable[[Any], None]) -> Callable[[Any], None]:
+    @functools.wraps(on_train_end)
+    def flush_and_end(trainer: Any) -> None:
+        manager = getattr(trainer, "standalone_checkpoint_manager", None) or trainer.checkpoint_manager
+        if fleet := _fleet_in(manager.replicas):
+            ray.get(fleet.ledger.flush.remote())
+        on_train_end(trainer)
+
+    return flush_and_end
+
+
 @functools.cache
 def install() -> type[FleetReplica]:
-    """Wrap verl's two methods, which behave as before for other replicas. Returns the class of the replicas."""
+    """Wrap verl's methods, which behave as before for other replicas. Returns the class of the replicas."""
     get_client: Callable[..., Any] = LLMServerManager.get_client
     update_weights: Callable[..., Any] = CheckpointEngineManager.update_weights
 
@@ -203,4 +226,6 @@ def install() -> type[FleetReplica]:
 
     LLMServerManager.get_client = get_fleet_client
     CheckpointEngineManager.update_weights = auto_await(update_fleet)
+    if trainers := sys.modules.get("verl.trainer.ppo.v1.trainer_base"):
+        trainers.PPOTrainer.on_train_end = _flushing(trainers.PPOTrainer.on_train_end)
     return FleetReplica

@@ -53,6 +53,11 @@ class Ledger:
                 await self._changed.wait()
             return version
 
+    async def flush(self) -> None:
+        """Wait until every step that was begun has its version."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: None not in self._versions.values())
+
     async def step_of(self, version: int) -> int | None:
         """Return a version's step, or None if this job did not publish it.
 

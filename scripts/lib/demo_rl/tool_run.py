@@ -185,7 +185,6 @@ class AsyncRun(_ToolRun):
             return FleetAsyncGRPOTrainer(
                 args=config,
                 stream=self._publisher,
-                publish_options={"blocking": False},
                 engine_settings=True,
                 **arguments,
             )

@@ -356,6 +356,20 @@ def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, 
     assert oldest == [(2, 0), (6, 1), (7, 2), (8, 6)]
 
 
+@pytest.mark.parametrize(("free_bytes", "lag", "blocks"), [(1 << 40, 1, False), (1 << 30, 1, True), (1 << 40, 0, True)])
+def test_async_steps_are_published_in_the_background_if_that_helps_and_fits(
+    head, ready, model, tmp_path, monkeypatch, free_bytes, lag, blocks
+):
+    monkeypatch.delenv("PATCHSWARM_STAGING")
+    monkeypatch.setattr("patchswarm.daemon.trainer.staging.root_of", lambda _: tmp_path / "staging")
+    monkeypatch.setattr("patchswarm.daemon.trainer.host_copy.free_memory_bytes", lambda: free_bytes)
+    trainer = async_trainer(model, tmp_path, None, max_lag=lag)
+    assert [sync(trainer, step) for step in (0, 1)] == [(1, 1), (2, 2)]
+    assert (trainer._publish._pending is None) == blocks
+    trainer._check_published()
+    assert head.labels() == ["step 0", "step 1"]
+
+
 @pytest.mark.parametrize("choice", [None, True])
 def test_async_settings_bind_on_request_and_then_replace_trls_check(head, ready, model, tmp_path, choice):
     config = {"top_k": 9, "score_centering": True, "num_sampler_logprobs": 30}

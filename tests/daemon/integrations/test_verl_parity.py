@@ -305,3 +305,28 @@ async def test_an_updates_metrics_reach_verls_logger_although_its_trainer_drops_
     lags = {"patchswarm/sample_lag_mean": 0.5, "patchswarm/sample_lag_max": 2}
     logged = [json.loads(line)["data"] for line in path.read_text().splitlines()]
     assert logged == [own | published | lags, {"val/reward": 1}]
+
+
+@pytest.mark.parametrize(
+    ("mode", "options", "is_background"),
+    [("sync", {}, False), ("colocate_async", {}, True), ("separate_async", {"blocking": True}, False)],
+)
+async def test_asynchronous_modes_publish_in_the_background_and_wait_at_the_end(
+    pair, monkeypatch, mode, options, is_background
+):
+    both, calls, waits = pair("vllm", options), [], []
+    both.config.trainer = {"use_v1": True, "v1": {"trainer_mode": mode}}
+    both.config.actor_rollout_ref.actor = {"optim": {"total_training_steps": 99}}
+    fleet = backend.FleetReplica(0, both.config.actor_rollout_ref.rollout, both.model)
+    fleet.ledger, both.replicas = both.replicas[0].ledger, [fleet]
+    monkeypatch.setattr(backend, "ray", mock.Mock(get=waits.append))
+    worker = mock.Mock()
+    worker.__ray_call__ = SimpleNamespace(
+        remote=lambda *call: calls.append(call) or asyncio.sleep(0, (range(8, 9), {}))
+    )
+    await fleet.update([worker], STEP + 1)
+    backend._flushing(calls.append)(SimpleNamespace(checkpoint_manager=both))
+    await asyncio.sleep(0)
+    assert (calls[0][3] is not None, not waits[0].done()) == (is_background, is_background)
+    await fleet.ledger.record.remote(STEP + 1, 8)
+    await waits[0]

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import gc
 import os
 import pickle
 import shutil
@@ -11,11 +12,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from daemon.single import until
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.trainer import host_copy, outage
 from patchswarm.daemon.trainer.errors import BadTensorError
+from patchswarm.daemon.trainer.publisher import suits_background
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.transport.messages import socket_path
 
@@ -144,6 +147,26 @@ async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(ru
         await asyncio.to_thread(run.publisher.publish_async, [("a", np.ones(99_000))] * 2)
     assert not list(run.publisher._staging().glob("s.*"))
     await run.step(state(), meanwhile=lambda: [host_copy._free(os.dup(x.fd), 0) for x in run.copy._files.values()])
+
+
+async def test_hooks_keep_blocking_where_a_copy_could_not_spill(run, root):
+    await asyncio.to_thread(run.publisher.publish, state())
+    assert suits_background(run.publisher)
+    run.publisher._root = root / "not mounted here/.staging"
+    assert not suits_background(run.publisher)
+
+
+async def test_a_dropped_publisher_frees_its_copy(run):
+    def publish():
+        (publisher := Publisher("s", client=run.client)).publish_async(state()).result()
+        return publisher._copy._unused[0].free
+
+    gc.disable()
+    try:
+        free = await asyncio.to_thread(publish)
+        await until(lambda: not free.alive, 10)
+    finally:
+        gc.enable()
 
 
 async def test_a_version_that_lacks_something_gets_the_daemons_warning(run):

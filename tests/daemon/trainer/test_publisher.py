@@ -18,7 +18,6 @@ from patchswarm.daemon.client.errors import BadSourceError, NotRunningError
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, StagingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
-from patchswarm.daemon.trainer.tensors import shard_writer
 from patchswarm.daemon.trainer.tensors.arrays import Raw
 
 
@@ -341,7 +340,7 @@ def test_a_full_staging_folder_is_named_and_emptied(publisher, head, staging, ra
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(shard_writer.os, "pwrite", full)
+        patch.setattr("os.pwrite", full)
         with pytest.raises(StagingError, match=r"No space.*; free"):
             publisher.publish(weights(random, up=(3,)))
     assert head.labels() == []

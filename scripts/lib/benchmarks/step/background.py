@@ -11,7 +11,9 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
+import numpy as np
 from local_fleet import LocalFleet
+from numpy.typing import NDArray
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.trainer.publisher import Publisher
@@ -24,6 +26,7 @@ TARGETS: dict[str, tuple[float | None, str]] = {
     "written per step": (0.02, " models"),
     "trainer CPU per GiB": (None, " s"),
     "trainer CPU per GiB, in the call": (None, " s"),
+    "one bare copy per GiB": (None, " s"),
     "daemon CPU per GiB": (None, " s"),
 }
 RATIOS = {"trainer CPU per GiB": 0.4}
@@ -72,4 +75,14 @@ def train(home: str, daemon_pid: int, size_bytes: int, share: float, steps: int)
                 figures[name] += (value - before[name]) / steps
     with publisher.client.lease(STREAM, version) as lease:
         model.check_files(lease.path)
+    figures["one bare copy per GiB"] = _copy_s([each.view(torch.uint16).numpy() for each in state.values()]) / gib
     json.dump(figures, sys.stdout)
+
+
+def _copy_s(arrays: list[NDArray[np.uint16]]) -> float:
+    """Return the CPU time of one copy into memory that is already mapped, which every background publish needs."""
+    copies, began_s = [each.copy() for each in arrays], time.thread_time()
+    for _ in range(3):
+        for copy, array in zip(copies, arrays, strict=True):
+            np.copyto(copy, array)
+    return (time.thread_time() - began_s) / 3
