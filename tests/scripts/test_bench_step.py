@@ -9,10 +9,12 @@ from benchmarks.engine_cost import Moe
 from benchmarks.step import footprint, model
 from benchmarks.step.projection import Projection
 from benchmarks.step.terabyte import synthetic
+from benchmarks.step.trainer_side.cuts import subtrees_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.hashing.element_sum import element_sum
 from patchswarm.protocol.dtypes import Kind
+from patchswarm.protocol.sharding.leaf_runs import SUBTREE, hash_runs
 from patchswarm.protocol.wire.layout import Role
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.verify import block_digest
@@ -87,32 +89,36 @@ def test_the_footprint_counts_cached_pages_and_deleted_files_that_are_open(tmp_p
         assert footprint.allocated_bytes(tmp_path) < 1 << 20 <= footprint.allocated_bytes(tmp_path, os.getpid())
 
 
-def figures(gib, **changes):
-    """Every time is 10 ms plus a rate per GiB."""
-    rates = {"rank": 0.1, "trainer1": 0.33, "trainer1 GIL": 0.01, "join": 0.001}
-    sizes = {"bytes": gib * GIB, "patch bytes": gib * 1.25e6, "chunks": 4 * gib}
-    rest = {"commit wall": 0.114, "changed": 0.0015, "downloaded early": 0.0}
-    return {name: 0.01 + rate * gib for name, rate in rates.items()} | sizes | rest | changes
+def test_made_up_subtrees_lie_where_real_ones_do():
+    data, firsts = np.zeros(3000 << 10, np.uint8), np.array([0, 3001, 8191])
+    real, _ = hash_runs(np.array([(first, data.ctypes.data, data.size) for first in firsts]), 4096)
+    made, real = (
+        np.frombuffer(each, SUBTREE)[["first", "count"]] for each in (subtrees_of(firsts, firsts + 3000), real)
+    )
+    assert made.tolist() == real.tolist()
 
 
-FULL = {"bytes": 1024 * GIB, "patch bytes": 1.28e9, "delta bytes": 4e9, "stage": 3.0, "pause": 0.7}
-FULL |= {"host until delta": 8.5, "host until delta GIL": 0.5, "stage GIL": 0.6, "changes": 8e8}
+FULL = {"bytes": 1024 * GIB, "patch bytes": 1.25e9, "delta bytes": 4e9, "stage": 3.0, "pause": 4.2, "pause GIL": 0.2}
+FULL |= {"host until delta": 8.5, "host until delta GIL": 0.5, "stage GIL": 0.6, "changes": 8e8, "seeder GIL": 0.8}
+NODE = {"begin": 0.2, "seal": 0.1, "join": 0.3, "relay": 0.1, "relay in gloo": 0.0, "report bytes": 2.5e7}
+NODE |= {"encode": 0.75 / GIB, "scan": 0.5 / GIB, "encode GIL": 0.0, "threads": 64}
 
 
-def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
-    def stages(nodes=16, **changes):
-        return Projection(figures(1), figures(4, **changes), 2, FULL).stages(nodes)
-
-    plain = stages()
-    expected = {"copy": 1.61, "encode": 1.29 + 1.28, "commit": 1.134, "transfer": 1.024}
-    assert plain == pytest.approx(expected | {"decode": 0.5 + 8 / 16, "stage": 0.6 + 2.4 / 8, "pause": 0.7})
-    assert stages(1)["encode"] == pytest.approx(0.01 + 16 * 2.56)
-    assert stages(**{"downloaded early": 0.75}) == pytest.approx(plain | {"transfer": 0.256})
-    assert stages(rank=0.0)["copy"] == pytest.approx(3 * 64 * GIB / 200e9)
+def stages(columns=0.0, rank=0.25, **node):
+    small, large = (
+        {"bytes": gib * GIB, "rank": rank * gib, "join": 0.01, "commit wall": 0.11, "changed": 0.0} for gib in (1, 4)
+    )
+    return Projection(small, large, 2, FULL, {16: NODE | node}, {"plan": 0.4, "columns": 1 / GIB}).stages(16, columns)
 
 
-def test_time_under_the_gil_that_may_be_per_chunk_grows_with_the_chunks():
-    projection = Projection(figures(1, chunks=16), figures(4, chunks=16), 2, FULL)
-    chunks = projection.chunks(1024 * GIB, 16)
-    assert chunks == pytest.approx(16 * 32 * 2)
-    assert projection.stages(16)["encode"] == pytest.approx(0.01 / 16 * chunks / 8 + 1.28 + 1.28)
+def test_the_projection_overlaps_copying_encoding_and_the_transfer():
+    expected = {"plan": 0.4, "begin": 0.2, "copy": 4.0, "encode": 0.6 / 4, "commit": 0.9, "transfer": 0.0}
+    expected |= {"decode": 0.5 + 8 / 16, "stage": 0.6 + 2.4 / 8, "pause": 0.2 + 4 / 8}
+    assert stages() == pytest.approx(expected)
+    assert stages(columns=0.25) == pytest.approx(expected | {"copy": 6.0})
+    assert stages(join=0.0, seal=0.0, **{"report bytes": 0})["transfer"] == pytest.approx(3.45 + 1 - 4.15 - 0.2)
+
+
+def test_the_projected_ranks_wait_for_busy_threads_and_for_the_memory():
+    assert stages(threads=32)["encode"] == pytest.approx(0.6)
+    assert stages(rank=0.0)["encode"] == pytest.approx(6 * 64 * GIB / 200e9 + 0.15)

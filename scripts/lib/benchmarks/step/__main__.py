@@ -17,14 +17,18 @@ rows:
   background   a background publish from one process
   join         a host that joins from a snapshot while steps arrive
   terabyte     a host and one of eight ranks, with real steps of a synthetic model of 1 TB
-  project      the time until an engine serves 1 TB, from terabyte and from sharded at two sizes
+  trainer      one of 16 trainer nodes and the head, with that model's number of tensors
+  project      the time until an engine serves 1 TB, from terabyte, trainer, and sharded at two sizes
   large        a model of --large-gib from end to end, with real bytes
   against      step with 1% changed, for this checkout and the one that --against names
+
+With --against, the rows from one-machine to join, trainer and project also run on the other checkout.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
 import sys
@@ -46,8 +50,9 @@ from patchswarm.storage.files import Files
 from . import on_disk
 from .fleet import Figures, Fleet, Setup
 from .model import TENSOR_BYTES
-from .projection import Projection, host_stages
+from .projection import TRAINERS, Projection, host_stages
 from .terabyte import measurement
+from .trainer_side import measurement as trainer_side
 
 CASES = ("one-machine", "background", "join")
 """Rows with a module of their own, which has `run`, `TARGETS` and perhaps `RATIOS`, the targets under `--against`."""
@@ -62,6 +67,7 @@ ROWS = (
     "disk",
     *CASES,
     "terabyte",
+    "trainer",
     "project",
     "large",
     "against",
@@ -113,6 +119,7 @@ class Report:
         self._side_steps = min(steps, SIDE_STEPS)
         self._rows = rows
         self._full: Figures = {}
+        self._daemons: dict[int, Figures] = {}
 
     def ordinary(self) -> None:
         """Run the rows that share a fleet under the main conditions."""
@@ -154,11 +161,27 @@ class Report:
             with Fleet(replace(setup, size_bytes=setup.size_bytes // 4)) as fleet:
                 small = fleet.steps(self._side_steps)
             self._gil("sharded gil", ("trainer1", "host"), small, large)
-            projection = Projection(small, large, setup.trainers, self._full)
+            ranks = self.document["trainer ranks"] = trainer_side.of_ranks(setup)
+            projection = Projection(small, large, setup.trainers, self._full, self._daemons, ranks)
             print(projection.table(), flush=True)
-            stages = projection.stages(16)
-            self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1)}
-            self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 8, unit=" s"))
+            stages = self.document["projection"] = {name: projection.stages(*each) for name, each in TRAINERS.items()}
+            limit_s = 5 if "EPYC" in Path("/proc/cpuinfo").read_text() else 10
+            for name, seconds in stages.items():
+                self.targets.append(Target(f"projection, {name}", sum(seconds.values()), limit_s, unit=" s"))
+
+    def trainer(self, layers: int) -> None:
+        """Run a trainer node's encoder, and the start and the commit of the synthetic model's publish."""
+        self._daemons = trainer_side.of_daemons(self._setup, layers)
+        for spans, figures in self._daemons.items():
+            self.document[title := f"trainer, each tensor on {spans} node(s)"] = figures
+            print(f"{title}: reports of {figures['report bytes'] / 1e6:.1f} MB")
+            for name in ("begin", "seal", "join"):
+                self._line(f"{name}, on 64 cores", figures[name], None, " s", f"{figures[f'{name} CPU']:.2f} CPU s")
+            self._line(
+                "relaying the reports", figures["relay"], None, " s", f"and {figures['relay in gloo']:.2f} s in gloo"
+            )
+            for name in ("encode", "scan", "encode GIL"):
+                self._line(f"{name}, per GiB", 1e3 * GIB * figures[name], None, " ms")
 
     def disk(self, size_bytes: int, most_steps: int) -> None:
         """Run hosts with their slots on disk."""
@@ -322,6 +345,20 @@ def other_build(name: str) -> Iterator[tuple[str, ...]]:
         yield python
 
 
+def run_on(build: tuple[str, ...], rows: set[str]) -> object:
+    """Run some rows with these scripts and another checkout's package, in every process. Return their figures."""
+    package = subprocess.check_output([*build, "-c", "import patchswarm; print(*patchswarm.__path__)"], text=True)
+    with tempfile.TemporaryDirectory(prefix="step-") as name:
+        folder = Path(name)
+        for path in (Path(package.strip()), *Path(releases.__file__).parent.iterdir()):
+            (folder / path.name).symlink_to(path)
+        options = "--against=", f"--only={','.join(rows)}", f"--json={(output := folder / 'figures.json')}"
+        subprocess.run([*releases.python_in(folder), "-m", "benchmarks.step", *sys.argv[1:], *options], check=False)
+        if not output.exists():
+            raise SystemExit("the benchmark failed on the other checkout")
+        return json.loads(output.read_text())
+
+
 def parse() -> argparse.Namespace:
     """Return the arguments, with `only` as the set of rows to run."""
     parser = argparse.ArgumentParser("bench_step", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -349,21 +386,21 @@ def parse() -> argparse.Namespace:
         parser.error(f"--only takes {', '.join(ROWS)}")
     rows = asked or set(ROWS)
     for applies, unusable, reason in (
-        (arguments.no_gil, {"gil", "project"}, "cannot run with --no-gil"),
-        (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "project"}, "needs --size-mib 64 or more"),
+        (arguments.no_gil, {"gil", "trainer", "project"}, "cannot run with --no-gil"),
+        (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "trainer", "project"}, "needs --size-mib 64 or more"),
         (not arguments.against, {"against"}, "needs --against"),
-        (not find_spec("torch"), {"sharded", "disk", "terabyte", "project", *CASES}, "needs torch"),
+        (not find_spec("torch"), {"sharded", "disk", "terabyte", "trainer", "project", *CASES}, "needs torch"),
         (not arguments.large_gib, {"large"}, "needs --large-gib"),
         (
             not _is_disk(arguments.disk),
-            {"disk", "terabyte", "project", "large", *CASES},
+            {"disk", "terabyte", "trainer", "project", "large", *CASES},
             "needs --disk, a folder on a disk",
         ),
     ):
         if applies and asked & unusable:
             parser.error(f"the row {min(asked & unusable)} {reason}")
         rows = rows - unusable if applies else rows
-    arguments.only = rows | {"against"} if arguments.against and not rows & {*CASES, "project"} else rows
+    arguments.only = rows | {"against"} if arguments.against and not rows & {*CASES, "trainer", "project"} else rows
     return arguments
 
 
@@ -396,8 +433,13 @@ def main() -> int:
             report.large(int(arguments.large_gib * GIB))
         if rows & {"terabyte", "project"}:
             report.terabyte(arguments.layers)
+        if rows & {"trainer", "project"}:
+            report.trainer(arguments.layers)
         if rows & {"sharded", "project"}:
             report.sharded()
+        if build and (again := rows & {"trainer", "project"}):
+            print(f"The same on {arguments.against}:", flush=True)
+            report.document[arguments.against] = run_on(build, again)
     return close(report.document, report.targets, arguments.json)
 
 
