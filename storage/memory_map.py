@@ -6,7 +6,7 @@ import ctypes
 import mmap
 import os
 import weakref
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +26,9 @@ _POPULATE_WRITE: Final = 23  # madvise(2), since Linux 5.14
 FAULTS: Final = (ctypes.c_int64 * 2)()
 """How often the SIGBUS handler has begun, and how often it has finished putting a zero page into a mapping."""
 
+_DEFAULT_MAP_COUNT: Final = 65530
+_LIVE: Final[weakref.WeakSet[_Mapping]] = weakref.WeakSet()
+
 
 class _Mapping:
     """The base object of a mapped array. It unmaps the memory when the last view is gone."""
@@ -35,6 +38,21 @@ class _Mapping:
         self.start, self.end = address, address + size
         self.intact_at = FAULTS[1]  # the number of faults that are known not to have affected it
         weakref.finalize(self, _LIBC.munmap, address, size).atexit = False  # threads may still read at exit
+        _LIVE.add(self)
+
+
+@cache
+def mapping_limit() -> int:
+    """Return how many mappings Linux allows a process."""
+    try:
+        return int(Path("/proc/sys/vm/max_map_count").read_bytes())
+    except (OSError, ValueError):
+        return _DEFAULT_MAP_COUNT
+
+
+def spare_mappings() -> int:
+    """Return how many more files this process should keep mapped. Three eighths of its limit are left to other uses."""
+    return mapping_limit() * 5 // 8 - len(_LIVE)
 
 
 def map_array(fd: int, size: int, *, writable: bool) -> NDArray[np.uint8]:

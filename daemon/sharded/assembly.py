@@ -29,7 +29,7 @@ from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
-from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
+from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, View
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
@@ -47,9 +47,9 @@ from ...protocol.wire.manifest import (
     TransitionPart,
 )
 from ...protocol.wire.messages import NewChunks
-from ...protocol.wire.serialization import unpack_as
 from ...protocol.wire.signatures import peek, sign, verify
 from ...storage.catalog.database import Mark
+from ...storage.parallel import in_threads
 from ...storage.shares.batches import BatchLayout
 from ..client.errors import UnavailableError
 from ..errors import RefusedError
@@ -66,6 +66,9 @@ from .step_copies import keep_step
 _log: Final = structlog.get_logger(__name__)
 
 _T = TypeVar("_T")
+
+_THREAD_BYTES: Final = 2 * 1024 * 1024
+"""So many bytes of reports are worth another thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +130,9 @@ class Assembly:
         self._listed: list[tuple[int, NewChunks]] = []  # with the number of the part
         self._unlisted: list[int] = []  # each part's first index that no page has
         self._committed = False
+        self._threads = 1
         self.join_s = 0.0
-        """The CPU seconds that verifying the reports and joining their hashes took."""
+        """The seconds that verifying the reports and joining their hashes took."""
 
     def snapshot_due(self, full_every: int) -> bool:
         """Return whether a new host's patch chain is missing, too long, or has left with a trainer node."""
@@ -171,7 +175,7 @@ class Assembly:
         if not self._committed:
             await self._give_up()
 
-    async def commit(self, parts: Sequence[SignedPart], job: int = 0) -> Assembled:
+    async def commit(self, parts: Sequence[tuple[bytes, View]], job: int = 0) -> Assembled:
         """Verify the parts, which are in the order of the grant's nodes, then commit and announce the version.
 
         Raises RefusedError for a part that was not authorised, and ProtocolError for parts that do not fit together.
@@ -182,14 +186,16 @@ class Assembly:
             raise RefusedError(
                 f"{len(self._nodes)} nodes were authorised, but {len(parts)} supplied a part", remedy="publish again"
             )
-        reports = await self._joining(lambda: list(map(self._report, self._nodes, parts)))
+        self._threads = min(self._context.threads, 1 + sum(len(report) for _, report in parts) // _THREAD_BYTES)
+        by_node = list(zip(self._nodes, parts, strict=True))
+        reports = await self._joining(lambda: in_threads(lambda each: self._report(*each), by_node, self._threads))
         return await finish(self._commit(reports, job))
 
     async def _joining(self, work: Callable[[], _T]) -> _T:
         def timed() -> _T:
-            began = time.thread_time()
+            began = time.perf_counter()
             result = work()
-            self.join_s += time.thread_time() - began
+            self.join_s += time.perf_counter() - began
             return result
 
         return await asyncio.to_thread(timed)
@@ -223,7 +229,7 @@ class Assembly:
         page = IndexPage(self.grant.stream, new.attempt, part, new.first, new.entries)
         self._driver.add_page(sign(page, self._reserved.key))
 
-    def _report(self, node: bytes, part: SignedPart) -> PartReport:
+    def _report(self, node: bytes, part: tuple[bytes, View]) -> PartReport:
         signed_receipt, report = part
         key = peek(signed_receipt, PartReceipt).node_key
         if digest(key) != node:
@@ -235,7 +241,7 @@ class Assembly:
             raise RefusedError(
                 f"the part of node {short(node)} was altered or belongs to another publish", remedy="publish again"
             )
-        return unpack_as(report, PartReport, limit=len(report))
+        return PartReport.decode(report)
 
     def _roster(self, chunks: int | None, *, incremental: bool) -> tuple[RosterSite, ...]:
         head, stream = self._driver.node, self._reserved.stream
@@ -282,9 +288,10 @@ class Assembly:
         if any((each.mode, each.streamed, len(each.patches)) != (mode, streamed, len(kinds)) for each in reports):
             raise MessageError("the trainer nodes encoded different kinds of patch")
         hasher = self._layout.hasher
-        hashes = hasher.merge([PartialHashes(each.subtrees, each.edges, each.leaf_sum) for each in reports])
+        spread = partial(in_threads, threads=self._threads)
+        hashes = hasher.merge([PartialHashes(each.subtrees, each.edges, each.leaf_sum) for each in reports], spread)
         sums = self._layout.version_sums([each.element_sums for each in reports])
-        tables = [self._blob(hasher.digests([hashes]), sums), *(self._blob(b"") for _ in reports[1:])]
+        tables = [self._blob(hasher.digests_of(hashes), sums), *(self._blob(b"") for _ in reports[1:])]
         metadata, leaf_sum = list(zip(self._layout_blobs(), tables, strict=True)), hasher.leaf_sum(hashes)
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version

@@ -18,12 +18,24 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest
-from ...protocol.sharding.records import Batch, Grant, Mode, Numbering, PartReceipt, PartReport, PatchPart, SignedPart
+from ...protocol.sharding.records import (
+    BATCH_BYTES,
+    Batch,
+    Grant,
+    Mode,
+    Numbering,
+    PartReceipt,
+    PartReport,
+    PatchPart,
+    SignedPart,
+)
 from ...protocol.wire.encryption import INDEX_ENTRY
 from ...protocol.wire.serialization import pack
 from ...protocol.wire.signatures import sign
 from ...storage.checkpoint.mapped_files import Bytes
 from ...storage.errors import StorageError
+from ...storage.memory_map import mapping_limit
+from ...storage.parallel import in_threads
 from ...storage.shares.baseline import Baseline, State
 from ...storage.shares.batches import BatchLayout, PlacedBatch
 from ...storage.shares.encoder import ShareEncoder, chunk_bytes_for
@@ -43,8 +55,9 @@ T = TypeVar("T")
 _SPARE_INDEXES: Final = 256
 """Spare indexes come in multiples of this, so that chunks are spread over the relays as if there were no gaps."""
 
-_ROUNDS: Final = 2
-"""Each thread should finish this many chunks, so that some of them leave before the last batch is encoded."""
+_FIRST_CHUNK: Final = 3 / 4
+"""The most that a chunk covers of a thread's bytes. The rest leaves only after the last batch. A third chunk for each
+thread would leave less, but every host pays for each chunk."""
 
 _LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 
@@ -54,7 +67,7 @@ THREADS_PER_RANK: Final = 4
 
 def job_bytes_for(chosen_bytes: int, node_bytes: int, threads: int) -> int:
     """Return the bytes of the model that a node's incremental chunk covers: at most what the head has chosen."""
-    return max(1, min(chosen_bytes, max(node_bytes // (_ROUNDS * threads), _LEAST_JOB_BYTES)))
+    return max(1, min(chosen_bytes, max(int(_FIRST_CHUNK * node_bytes) // threads, _LEAST_JOB_BYTES)))
 
 
 class Part:
@@ -171,7 +184,11 @@ class Part:
             assert encoder is not None
             self._check_open()
             if encoder.mode is Mode.INCREMENTAL and self._known_bytes == self._size_bytes:
-                threads = self._busy_threads()  # more would only leave more chunks partly filled
+                encoder.limit_open_chunks(self._busy_threads())  # more would only leave more chunks partly filled
+                if self._size_bytes > self._busy_threads() * self._job_bytes():  # chunks fill while the ranks copy
+                    threads = min(threads, 2 * self._busy_threads())
+                else:
+                    threads = self._busy_threads()
             await self.queue.serve(encoder, self._run, min(threads, len(self._keys)))
 
     def encode(self, batch: PlacedBatch, buffer: Bytes) -> asyncio.Future[None]:
@@ -228,6 +245,8 @@ class Part:
 
     def _job_bytes(self) -> int:
         chosen = self.grant.job_bytes or self._layout.size // self.grant.chunks
+        if not self._baseline.keeps_mapped(len(self._keys)):  # each thread's chunk then holds mappings of its own
+            chosen = min(chosen, mapping_limit() // 8 // self._context.threads * BATCH_BYTES)
         return job_bytes_for(chosen, self._size_bytes, self._busy_threads())
 
     def _busy_threads(self) -> int:
@@ -264,7 +283,8 @@ class Part:
         state = State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums, nodes=len(self.grant.nodes))
         self._baseline.prepare(state, index)
         self._stored, self._stream_stands = [], stream is not None
-        hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)
+        hashes = self._layout.hasher.merge(encoder.hashes, partial(in_threads, threads=self._context.threads))
+        counts = encoder.elements, encoder.patches[0].changed
         return pack(
             PartReport(
                 encoder.mode, patches, hashes.subtrees, hashes.edges, *counts, hashes.leaf_sum, stream is not None, sums

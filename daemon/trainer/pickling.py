@@ -36,9 +36,24 @@ def dumps(value: object) -> bytes:
     return buffer.getvalue()
 
 
-def loads(data: bytes | bytearray) -> Any:
+def loads(data: bytes | bytearray | memoryview) -> Any:
     """Return the value that another rank sent. Ranks trust each other, as in torch's own object collectives."""
-    return _Unpickler(io.BytesIO(data)).load()
+    return _Unpickler(io.BufferedReader(_Memory(memoryview(data)))).load()
+
+
+class _Memory(io.RawIOBase):
+    """Reads a buffer, which BytesIO would copy first."""
+
+    def __init__(self, data: memoryview) -> None:
+        self._left = data
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, out: Any) -> int:
+        size = min(len(out), len(self._left))
+        out[:size], self._left = self._left[:size], self._left[size:]
+        return size
 
 
 class _Pickler(pickle.Pickler):

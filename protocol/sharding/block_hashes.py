@@ -20,8 +20,10 @@ from ..codec.kernels.memory import address_of
 from ..errors import MessageError
 from ..ids import digest
 from ..wire.layout import BLOCK_BYTES
-from .blake3_tree import LEAF_BYTES, Values, hash_parents, join_siblings
+from .blake3_tree import LEAF_BYTES, Values, hash_parents
 from .leaf_runs import SUBTREE, hash_runs
+from .records import View
+from .subtrees import Spread, Subtrees, joined
 
 _LEAVES: Final = BLOCK_BYTES // LEAF_BYTES
 _NOT_COVERED: Final = "the parts do not cover every byte of the checkpoint exactly once"
@@ -30,7 +32,7 @@ _NOT_COVERED: Final = "the parts do not cover every byte of the checkpoint exact
 class PartialHashes(msgspec.Struct, frozen=True, array_like=True):
     """The hashes of some byte ranges. Positions run through all files, each padded to whole blocks."""
 
-    subtrees: bytes
+    subtrees: View
     """Records of first leaf (i64), leaf count (u16) and chaining value (32 bytes)."""
     edges: list[tuple[int, bytes]]
     """Position and content of bytes that are not hashed yet. Each entry lies within one leaf."""
@@ -88,7 +90,7 @@ class BlockHasher:
         subtrees, leaf_sum = hash_runs(plan.runs, _LEAVES)
         return PartialHashes(subtrees, [(at, data[start:end].tobytes()) for at, start, end in plan.edges], leaf_sum)
 
-    def merge(self, parts: Sequence[PartialHashes]) -> PartialHashes:
+    def merge(self, parts: Sequence[PartialHashes], spread: Spread = map) -> PartialHashes:
         """Combine the hashes of disjoint ranges as far as possible. Raises MessageError for malformed ones."""
         if any(len(part.subtrees) % SUBTREE.itemsize or len(part.leaf_sum) not in (0, SUM_BYTES) for part in parts):
             raise MessageError("a part's hashes are truncated")
@@ -99,10 +101,8 @@ class BlockHasher:
             else:
                 edges.append((position, data))
         parts = [*parts, _leaves(whole)]
-        subtrees = _sorted(part.subtrees for part in parts)
-        counts = subtrees["count"].astype(np.int64)
-        joined = _joined(subtrees["first"].copy(), counts, subtrees["value"].copy())
-        return PartialHashes(joined, edges, _total([part.leaf_sum for part in parts]))
+        subtrees = joined([part.subtrees for part in parts], _LEAVES, spread)
+        return PartialHashes(subtrees, edges, _total([part.leaf_sum for part in parts]))
 
     def leaf_sum(self, merged: PartialHashes) -> bytes:
         """Return the version's leaf sum, or b"" if it is unknown. `merged` is all parts, which `digests` accepts."""
@@ -110,10 +110,13 @@ class BlockHasher:
 
     def digests(self, parts: Sequence[PartialHashes]) -> bytes:
         """Return the digest table. Raises MessageError unless the parts cover every byte exactly once."""
-        merged = self.merge(parts)
+        return self.digests_of(self.merge(parts))
+
+    def digests_of(self, merged: PartialHashes) -> bytes:
+        """Do what `digests` does, for the result of `merge`."""
         if [(position, len(data)) for position, data in merged.edges] != list(self._tails.items()):
             raise MessageError(_NOT_COVERED)
-        subtrees = _sorted([merged.subtrees, _leaves(merged.edges).subtrees])
+        subtrees = Subtrees.of([merged.subtrees, _leaves(merged.edges).subtrees])
         self._check_coverage(subtrees)
         return self._folded(subtrees, merged.edges).tobytes()
 
@@ -121,30 +124,32 @@ class BlockHasher:
         """Return the numbers of the blocks that the parts do not cover, or that lack their digest in this table."""
         merged, signed = self.merge(parts), np.frombuffer(digests, np.uint32).reshape(-1, 8)
         tails = [(position, data) for position, data in merged.edges if self._tails.get(position) == len(data)]
-        subtrees = _sorted([merged.subtrees, _leaves(tails).subtrees])
-        if not len(subtrees):
+        subtrees = Subtrees.of([merged.subtrees, _leaves(tails).subtrees])
+        if not len(subtrees.firsts):
             return list(range(len(signed)))
         return [int(each) for each in np.flatnonzero((self._folded(subtrees, tails) != signed).any(axis=1))]
 
-    def _folded(self, subtrees: NDArray[np.void], tails: Sequence[tuple[int, bytes]]) -> Values:
-        bounds = np.searchsorted(subtrees["first"], np.arange(0, self._starts[-1] // LEAF_BYTES + 1, _LEAVES))
+    def _folded(self, subtrees: Subtrees, tails: Sequence[tuple[int, bytes]]) -> Values:
+        bounds = np.searchsorted(subtrees.firsts, np.arange(0, self._starts[-1] // LEAF_BYTES + 1, _LEAVES))
         first, at = bounds[:-1], bounds[1:] - 1
-        values = subtrees["value"]
-        table: Values = values[at]
-        while (at > first).any():  # fold each block's subtrees from the right
-            at = at - 1
-            for chosen, root in ((at > first, False), (at == first, True)):
-                table[chosen] = hash_parents(values[at[chosen]], table[chosen], root=root)
+        table: Values = subtrees.values.take(at, axis=0)
+        blocks = np.flatnonzero(at > first)
+        while len(blocks):  # fold each block's subtrees from the right
+            at[blocks] -= 1
+            is_root = at[blocks] == first[blocks]
+            for chosen, root in ((blocks[is_root], True), (blocks := blocks[~is_root], False)):
+                left = subtrees.values.take(at[chosen], axis=0)
+                table[chosen] = hash_parents(left, table.take(chosen, axis=0), root=root)
         for position, data in tails:
             if position % BLOCK_BYTES == 0:  # a block of one leaf is its own root
                 table[position // BLOCK_BYTES] = np.frombuffer(digest(data), np.uint32)
         return table
 
-    def _check_coverage(self, subtrees: NDArray[np.void]) -> None:
+    def _check_coverage(self, subtrees: Subtrees) -> None:
         """Require each subtree to begin where the previous one ends, or at the next block after a file's end."""
-        firsts = subtrees["first"]
-        ends = firsts + subtrees["count"]
-        last = np.isin(firsts * LEAF_BYTES, list(self._tails))
+        firsts = subtrees.firsts
+        ends = firsts + subtrees.counts
+        last = firsts.searchsorted([position // LEAF_BYTES for position in self._tails])
         ends[last] = -(-ends[last] // _LEAVES) * _LEAVES
         if not np.array_equal(np.append(0, ends), np.append(firsts, self._starts[-1] // LEAF_BYTES)):
             raise MessageError(_NOT_COVERED)
@@ -173,18 +178,3 @@ def _total(sums: Sequence[bytes]) -> bytes:
     if not all(sums):
         return b""
     return bytes(np.frombuffer(b"".join(sums), "<u8").reshape(-1, 2).sum(axis=0, dtype="<u8"))
-
-
-def _joined(firsts: NDArray[np.int64], counts: NDArray[np.int64], values: Values) -> bytes:
-    return _records(*join_siblings(firsts, counts, values, _LEAVES // 2))
-
-
-def _records(firsts: NDArray[np.int64], counts: NDArray[np.int64], values: Values) -> bytes:
-    records = np.empty(len(firsts), SUBTREE)
-    records["first"], records["count"], records["value"] = firsts, counts, values
-    return records.tobytes()
-
-
-def _sorted(records: Iterable[bytes]) -> NDArray[np.void]:
-    subtrees = np.frombuffer(b"".join(records), SUBTREE)
-    return subtrees[np.argsort(subtrees["first"], kind="stable")]

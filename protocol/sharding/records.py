@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import struct
 from enum import IntEnum
-from typing import Annotated, ClassVar, Final
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import msgspec
 
+from ..errors import MessageError
 from ..ids import Attempt, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName, digest
+from ..wire.serialization import pack, unpack_as
+
+if TYPE_CHECKING:
+    View = bytes | memoryview
+else:
+    View = memoryview  # msgspec encodes both kinds alike, and decodes this one without a copy
 
 MAX_NODES: Final = 64
 """A patch record has at most this many parts."""
@@ -104,7 +111,7 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
 
     mode: Mode
     patches: list[PatchPart]
-    subtrees: bytes
+    subtrees: View
     edges: list[tuple[Counter, bytes]]
     """With `subtrees`, the node's `PartialHashes`."""
     elements: Counter
@@ -114,6 +121,19 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
     element_sums: bytes | None = None
     """Pairs of a region's number and the sum of the node's elements of it, as little-endian u64. None if the node is of
     an earlier release."""
+
+    @classmethod
+    def decode(cls, data: View) -> PartReport:
+        """Do what `unpack_as` does, without copying the subtrees, which are most of a report. Raises MessageError."""
+        decode, at = msgspec.msgpack.decode, cls.__struct_fields__.index("subtrees")
+        try:
+            # Reading it as Raw checks every length against the input, before one is used to allocate.
+            fields = decode(decode(data, type=msgspec.Raw), type=list[msgspec.Raw])
+            subtrees = decode(fields[at], type=memoryview)
+        except (msgspec.DecodeError, RecursionError, IndexError) as error:
+            raise MessageError(f"a part's report is malformed: {error}") from None
+        rest = pack([*fields[:at], b"", *fields[at + 1 :]])
+        return msgspec.structs.replace(unpack_as(rest, cls, limit=len(rest)), subtrees=subtrees)
 
 
 class PartReceipt(msgspec.Struct, frozen=True, array_like=True):

@@ -23,13 +23,14 @@ from ...protocol.codec.kernels.memory import address_of
 from ...protocol.sharding.records import BATCH_BYTES
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
-from ..memory_map import map_array
+from ..memory_map import map_array, mapping_limit, spare_mappings
 from ..ram_folder import RamFolder
 from ..undo_record import Undo
 from .pieces import ExtentIndex, ShareReader, checksum
 from .spool import Spool
 
-_KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count
+_KEPT_MAPPINGS: Final = 1 << 18
+"""These map 1 TiB with 2 GiB of page tables. Linux's default vm.max_map_count leaves room for 160 GiB."""
 _CHECKSUM_BYTES: Final = 16
 _SCRATCH: Final = "scratch"
 _ARRAY_OF_THREE: Final = b"\x93"  # in MessagePack
@@ -69,7 +70,7 @@ def leave_ram(data: Path) -> None:
     """Move a share that no daemon uses to disk. The memory is freed even on a kill, OSError or NoSpaceError."""
     if (place := RamFolder(data)).is_in_ram:
         batches = {}
-        for path in islice(data.glob("*"), _KEPT_MAPPINGS * 3):
+        for path in islice(data.glob("*"), mapping_limit() * 3 // 4):
             with contextlib.suppress(OSError), path.open("rb") as file:
                 batches[path.name] = map_array(file.fileno(), file.seek(0, 2), writable=False)
         try:
@@ -220,6 +221,10 @@ class Baseline:
         """Return whether the parent version's bytes of a batch were stored here."""
         return key in self._checksums
 
+    def keeps_mapped(self, batches: int) -> bool:
+        """Return whether so many batches can stay mapped from step to step. The others are mapped for one chunk."""
+        return batches <= min(_KEPT_MAPPINGS, len(self._mapped) + max(spare_mappings(), 0))
+
     def has_sums(self, key: str) -> bool:
         """Return whether the element sums of a batch in the parent version are known."""
         return key in self._sums
@@ -308,6 +313,7 @@ class Baseline:
     def _map(self, key: str, size: int) -> Bytes | None:
         if key in self._mapped:
             return self._mapped[key]
+        is_kept = self.keeps_mapped(len(self._mapped) + 1)
         try:
             with (self._data / key).open("r+b") as file:
                 if file.seek(0, 2) != size:
@@ -315,7 +321,7 @@ class Baseline:
                 batch = map_array(file.fileno(), size, writable=True)
         except FileNotFoundError:
             return None
-        if len(self._mapped) < _KEPT_MAPPINGS:
+        if is_kept:
             self._mapped[key], self._addresses[key] = batch, address_of(batch)
         return batch
 

@@ -161,10 +161,13 @@ class BatchLayout:
             return b""
         if any(len(part) % 16 for part in known):
             raise MessageError("a part's element sums are truncated")
-        regions, sums = np.frombuffer(b"".join(known), "<u8").reshape(-1, 2).T
-        if (regions >= len(self._regions)).any():
-            raise MessageError("a part has the element sum of a region that the layout lacks")
-        return self._added(regions.astype(np.int64), sums).astype("<u8").tobytes()
+        table = np.zeros(len(self._regions), "<u8")
+        for part in known:
+            regions, sums = np.frombuffer(part, "<u8").reshape(-1, 2).T
+            if (regions >= len(self._regions)).any():
+                raise MessageError("a part has the element sum of a region that the layout lacks")
+            table += self._added(regions.astype(np.int64), sums)
+        return table.tobytes()
 
     def _added(self, regions: NDArray[np.int64], sums: NDArray[np.uint64]) -> NDArray[np.uint64]:
         table = np.zeros(len(self._regions), np.uint64)

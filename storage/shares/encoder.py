@@ -6,6 +6,7 @@ its nonce, and their indexes are known only when all nodes have counted their ch
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -164,6 +165,11 @@ class ShareEncoder:
         self._slot = slot
         self._counts = 0, first_bytes, _MIN_CHUNK_BYTES, _MAX_COVERED_BYTES, mode is Mode.BOTH, 0
         self._updates: list[ShareUpdate] = []
+        self._turns: threading.Semaphore | None = None
+
+    def limit_open_chunks(self, count: int) -> None:
+        """Let only so many threads fill chunks. Any others take over the ranks' buffers while those verify theirs."""
+        self._turns = self._turns or threading.Semaphore(count)
 
     def add(self, batch: PlacedBatch, new: Bytes) -> None:
         """Encode a batch from the start of `new`, and update the baseline at once. Raises StorageError."""
@@ -219,10 +225,17 @@ class ShareEncoder:
         return pack_sums(_united(each.sums_by_batch() for each in self._updates)), self._layout.part_sums(regions, sums)
 
     def _serve(self, update: ShareUpdate, chunk: InPlaceChunk, queue: int, done: Callable[[int], None]) -> None:
-        while (outcome := chunk.advance(queue)) != intake.ENDED:
-            if outcome == intake.FULL:
+        is_full = True
+        while is_full:
+            with self._turns or contextlib.nullcontext():
+                is_full = self._fill(update, chunk, queue, done)
+            if not update.is_abandoned:
                 self.patches[0].keep(chunk.close())
-            elif outcome == intake.LEFT_OVER:
+
+    def _fill(self, update: ShareUpdate, chunk: InPlaceChunk, queue: int, done: Callable[[int], None]) -> bool:
+        """Encode runs into a chunk. Return True when it is full, and False at the end of the queue."""
+        while (outcome := chunk.advance(queue)) not in (intake.ENDED, intake.FULL):
+            if outcome == intake.LEFT_OVER:
                 self._finish_run(update, chunk)
             elif outcome == intake.RANK_DONE:
                 done(chunk.request[intake.RANK])
@@ -230,8 +243,7 @@ class ShareEncoder:
                 raise MessageError(
                     "a rank sent a batch twice, one that it had not announced, or one outside its free buffers"
                 )
-        if not update.is_abandoned:
-            self.patches[0].keep(chunk.close())
+        return outcome == intake.FULL
 
     def _finish_run(self, update: ShareUpdate, chunk: InPlaceChunk) -> None:
         """Encode what the kernel has left of a run: dense ranges, batches that the share lacks, and the snapshot."""

@@ -125,7 +125,7 @@ class ShareUpdate:
         """Return the hashes of all batches."""
         share, edges = self.share, self.share.edges.tobytes()
         return PartialHashes(
-            share.subtrees[: share.counts[intake.SUBTREES_END]].tobytes(),
+            share.subtrees[: share.counts[intake.SUBTREES_END]].data,
             [(position, edges[start:end]) for position, start, end in self.table.edges],
             sum(self.leaf_sums, np.zeros(2, np.uint64)).tobytes(),
         )

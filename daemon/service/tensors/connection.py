@@ -8,8 +8,10 @@ import socket
 from typing import Final, TypeVar
 
 import msgspec
+import numpy as np
 
 from ....protocol.errors import MessageError
+from ....protocol.sharding.records import View
 from ...client.errors import UnavailableError
 from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
 from .shared_memory import SharedMemory
@@ -17,6 +19,20 @@ from .shared_memory import SharedMemory
 M = TypeVar("M", bound=Message)
 
 _DECODER: Final = msgspec.msgpack.Decoder(Request)
+READ_BYTES: Final = 1024 * 1024
+
+
+async def read_body(reader: asyncio.StreamReader, size: int) -> View:
+    """Do what `readexactly` does. That would fault in a large message twice, and numpy asks for huge pages."""
+    if size <= READ_BYTES:
+        return await reader.readexactly(size)
+    body = room = np.empty(size, np.uint8).data
+    while room:
+        if not (data := await reader.read(len(room))):
+            raise asyncio.IncompleteReadError(b"", size)
+        room[: len(data)] = data
+        room = room[len(data) :]
+    return body
 
 
 class Connection:
@@ -32,7 +48,7 @@ class Connection:
         self.timeout_s: float | None = None
         self._reader = reader
         self._writer = writer
-        self._frames: asyncio.Queue[bytes] = asyncio.Queue()
+        self._frames: asyncio.Queue[View] = asyncio.Queue()
         self.memory = memory or SharedMemory(buffers)
         self.buffers = self.memory.buffers
         with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
@@ -50,7 +66,7 @@ class Connection:
                 size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "little")
                 if size > limit_bytes:
                     return
-                self._frames.put_nowait(await self._reader.readexactly(size))
+                self._frames.put_nowait(await read_body(self._reader, size))
 
     async def receive(self, kind: type[M]) -> M:
         """Return the next message. Raises MessageError if it is not of this kind, and UnavailableError on a timeout."""

@@ -24,6 +24,7 @@ from ...client.errors import ConnectionLostError, LocalError
 from ...client.keepalive import keep_alive
 from ...pki.tls import Streams
 from ...trainer.transport import messages
+from .connection import read_body
 
 M = TypeVar("M", bound=messages.Message)
 
@@ -73,7 +74,7 @@ class HeadLink:
     def send(self, message: messages.Message) -> None:
         """Send a message, unless the other end has gone."""
         if not self._writer.is_closing():
-            self._writer.write(messages.frame(message))
+            self._writer.writelines(messages.frame_pieces(message))
 
     async def receive(self, kind: type[M], limit_bytes: int = messages.MAX_MESSAGE_BYTES) -> M:
         """Return the next message. Raises the other end's LocalError, ConnectionLostError or MessageError."""
@@ -81,7 +82,7 @@ class HeadLink:
             size = int.from_bytes(await self._reader.readexactly(messages.LENGTH_BYTES), "little")
             if size > limit_bytes:
                 raise MessageError(f"a message has {size} bytes, but the limit is {limit_bytes}")
-            message = _DECODER.decode(await self._reader.readexactly(size))
+            message = _DECODER.decode(await read_body(self._reader, size))
         except (OSError, EOFError):
             raise ConnectionLostError("the connection between the trainer node and the head broke") from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -23,7 +23,6 @@ from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport
 from ....protocol.swarm.holdings import Holdings
 from ....protocol.wire.manifest import MAX_CONTROLLERS
-from ....protocol.wire.serialization import unpack_as
 from ...client.errors import NotPublisherError, PublishBusyError, UnavailableError
 from ...errors import DaemonError
 from ...net.copy_query import sync_recipe
@@ -142,7 +141,7 @@ class RemoteTrainers:
             if not isinstance(request, messages.Commit) or not request.parts:
                 raise MessageError("expected the parts to commit")
             committing, (_, data) = time.perf_counter(), request.parts[0]
-            other = unpack_as(data, PartReport, limit=len(data))
+            other = PartReport.decode(data)
             await part.start(other.mode, numberings)
             own = await part.seal([0] * (1 + (other.mode is Mode.BOTH)), sessions.node_key, streamed=other.streamed)
             await self._require_right(stream, begin.nodes)

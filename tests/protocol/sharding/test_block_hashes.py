@@ -1,6 +1,7 @@
 """Block digests from partial hashes equal those of the blake3 package."""
 
 import itertools
+from functools import partial
 
 import numpy as np
 import pytest
@@ -11,10 +12,18 @@ from patchswarm.protocol.codec.hashing.leaf_sum import version_sum
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.block_hashes import BlockHasher, PartialHashes
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.storage.parallel import in_threads
 from patchswarm.storage.verify import block_sum
 
 SIZES = [0, 1, 63, 64, 65, 1023, 1024, 1025, 2048, 3072, 65536, 100_001]
 SIZES += [BLOCK_BYTES // 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, BLOCK_BYTES + 1024, 2 * BLOCK_BYTES + 5000]
+
+
+@pytest.fixture(autouse=True, params=["one window", "many windows"])
+def _windows(request, monkeypatch):
+    if request.param == "many windows":
+        monkeypatch.setattr("patchswarm.protocol.sharding.subtrees._WINDOW", 2)
+        monkeypatch.setattr("patchswarm.protocol.sharding.subtrees._SAMPLES", 1)
 
 
 def specified_sum(blocks):
@@ -40,7 +49,9 @@ def test_any_split_between_nodes_gives_the_ordinary_digests(cuts, unit):
     hasher = BlockHasher(SIZES)
     ranks = [hasher.hash(data, each) for each in ranges]
 
-    table = hasher.digests([hasher.merge(ranks[:4]), hasher.merge(ranks[4:]), hasher.merge([])])
+    table = hasher.digests(
+        [hasher.merge(ranks[:4], partial(in_threads, threads=3)), hasher.merge(ranks[4:]), hasher.merge([])]
+    )
 
     files = [data[file : file + size].tobytes() for file, size in enumerate(SIZES)]
     blocks = [file[at : at + BLOCK_BYTES] for file in files for at in range(0, len(file), BLOCK_BYTES)]

@@ -1,6 +1,7 @@
 """A share is updated in place, and a publish that fails gives the old bytes back."""
 
 import socket
+import threading
 
 import numpy as np
 import pytest
@@ -12,12 +13,14 @@ from patchswarm.protocol.dtypes import BITS, Kind
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
-from patchswarm.storage import ram_folder
+from patchswarm.storage import memory_map, ram_folder
 from patchswarm.storage.errors import StorageError
+from patchswarm.storage.parallel import for_each
 from patchswarm.storage.shares.baseline import Baseline, State, leave_ram
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
 from patchswarm.storage.shares.in_place import InPlaceChunk, Rank
+from patchswarm.storage.shares.intake import ENOUGH, LEAST_PAYLOAD
 from patchswarm.storage.undo_record import Undo
 
 SIZES = (200_000, 64, 800)
@@ -207,6 +210,43 @@ def test_batches_beyond_the_kept_mappings_are_encoded_in_place(tmp_path, monkeyp
         rows.encode(rows.second, b"one")
         assert sum(map(len, rows.left)) < rows.SIZE
         assert np.array_equal(rows.patched(), rows.second)
+
+
+@pytest.mark.parametrize(("limit", "again"), [(16, 0), (8, 3)])
+def test_batches_stay_mapped_as_far_as_the_limit_of_the_process_allows(tmp_path, monkeypatch, limit, again):
+    monkeypatch.setattr(memory_map, "mapping_limit", lambda: limit)
+    monkeypatch.setattr(memory_map, "_LIVE", type(memory_map._LIVE)())
+    rows, made = Rows(tmp_path), []
+    rows.encode(rows.first, b"one")
+    monkeypatch.setattr(
+        "patchswarm.storage.shares.baseline.map_array", lambda *a, **k: made.append(1) or memory_map.map_array(*a, **k)
+    )
+    rows.encode(rows.second, b"one")
+    assert (len(made), rows.baseline.keeps_mapped(8)) == (again, not again)
+    assert np.array_equal(rows.patched(), rows.second)
+
+
+@pytest.mark.parametrize("chunks", [1, 2])
+def test_a_spare_thread_takes_runs_only_while_a_full_chunk_is_verified(tmp_path, monkeypatch, chunks):
+    def serve_in_two_threads(encoder, *arguments):
+        encoder.limit_open_chunks(1)
+        for_each(lambda _: serve(encoder, *arguments), range(2), 2)
+
+    def take_together(chunk):
+        together.wait(30)
+        return Rows.take(rows, chunk)
+
+    def advance_until_full(chunk, queue):
+        chunk._share.counts[[ENOUGH, LEAST_PAYLOAD]] = 1 if chunks > 1 else 1 << 30
+        return advance(chunk, queue)
+
+    rows, serve, advance, together = Rows(tmp_path), ShareEncoder.serve, InPlaceChunk.advance, threading.Barrier(chunks)
+    monkeypatch.setattr(ShareEncoder, "serve", serve_in_two_threads)
+    monkeypatch.setattr(InPlaceChunk, "advance", advance_until_full)
+    rows.take = take_together
+    rows.encode(rows.second, b"one")
+    assert len(rows.left) == chunks
+    assert np.array_equal(rows.patched(), rows.second)
 
 
 def test_the_undo_log_of_the_previous_release_is_replayed(tmp_path):
