@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
 from math import prod
+from operator import add
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
@@ -266,28 +267,18 @@ class Exchange:
         return data
 
     def _scattered(self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes]) -> Scattered:
-        spec, shape = self._schedule.specs[cut.name], cut.box.shape
-        kind, parts = np.dtype(f"i{spec.width_bytes}"), []
-        for rank, box in sources:
-            part, is_own = Cut(cut.name, box), rank == self._group.rank
-            value = self._value(part) if is_own else received[part].view(kind).reshape(box.shape)
-            parts.append((Box.at([each.start for each in box.within(cut.box)], box.shape), value, is_own))
-
-        def fill(offset: int, memory: memoryview) -> None:
-            elements, first = np.frombuffer(memory, kind), offset // kind.itemsize
-            for run in boxes_of_run(shape, first, first + len(elements)):
-                joined = elements[flat_index(run.start, shape) - first :][: run.elements].reshape(run.shape)
-                for box, value, is_own in parts:
-                    if common := box.overlap(run):
-                        out, wanted = joined[common.within(run)], value[common.within(box)]
-                        if not is_own:
-                            out[...] = wanted
-                        elif not _copied_on_host(wanted, spec, out):
-                            _read(self._reader, cut.name, wanted, spec, flat := self._download.take(out.nbytes))
-                            self._reader.flush()
-                            out[...] = flat.view(kind).reshape(out.shape)
-
-        return Scattered(fill)
+        """Bring the parts of a cut to host memory. The result is valid until the next call."""
+        spec, own = self._schedule.specs[cut.name], self._group.rank
+        parts = {box: received[Cut(cut.name, box)] for rank, box in sources if rank != own}
+        cuts = [Cut(cut.name, box) for rank, box in sources if rank == own]
+        sizes = _sizes(cuts, self._schedule.specs)
+        for part, out in zip(cuts, _values_in(self._download.take(_message_bytes(sizes)), sizes), strict=True):
+            if (data := _host_bytes(value := self._value(part), spec)) is None:
+                _read(self._reader, cut.name, value, spec, data := out)
+            parts[part.box] = data
+        self._reader.flush()
+        arrays = {box: parts[box].view(f"i{spec.width_bytes}").reshape(box.shape) for box in sorted(parts)}
+        return Scattered(partial(_join, cut.box, arrays, spec.width_bytes))
 
     def _value(self, cut: Cut) -> Any:
         """Return this rank's slice of a tensor, quantized if the plan says so."""
@@ -437,6 +428,38 @@ def _messages(memory: _Bytes, sizes: Mapping[int, Sequence[int]]) -> dict[int, _
 def _values_in(message: _Bytes, sizes: Sequence[int]) -> list[_Bytes]:
     starts = accumulate(map(padded, sizes), initial=_STATUS_BYTES)
     return [message[start : start + size] for start, size in zip(starts, sizes, strict=False)]
+
+
+def _join(whole: Box, parts: Mapping[Box, NDArray[Any]], width_bytes: int, offset: int, out: memoryview) -> None:
+    """Fill `out` with the bytes of a box from `offset`. The parts tile that box, and are sorted."""
+    elements, first = np.frombuffer(out, f"i{width_bytes}"), offset // width_bytes
+    rows = whole.shape[0]
+    are_columns = len(parts) > 1 and all(
+        each.ndim == 2 and len(each) == rows and each[0].nbytes % 2 == 0 for each in parts.values()
+    )
+    for run in boxes_of_run(whole.shape, first, first + len(elements)):
+        joined = elements[flat_index(run.start, whole.shape) - first :][: run.elements].reshape(run.shape)
+        if are_columns and len(joined) > 1:
+            # For floats, torch writes row after row, which takes a fifth less time than part after part.
+            torch, arrays = sys.modules["torch"], (each[run.start[0] : run.stop[0]] for each in parts.values())
+            target, *columns = (torch.from_numpy(each.view("i2")).view(torch.bfloat16) for each in (joined, *arrays))
+            torch.cat(columns, 1, out=target)
+            continue
+        wanted = Box.at(list(map(add, whole.start, run.start)), run.shape)
+        for box, part in parts.items():
+            if common := box.overlap(wanted):
+                joined[common.within(wanted)] = part[common.within(box)]
+
+
+def _host_bytes(tensor: Any, spec: Spec) -> _Bytes | None:
+    """Return the memory of a torch tensor on the host, if that holds exactly its bytes in the dtype of `spec`."""
+    if not getattr(tensor, "is_cpu", False) or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+        return None
+    torch = sys.modules["torch"]
+    if tensor.dtype != getattr(torch, TORCH[spec.dtype]):
+        return None
+    data: _Bytes = tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+    return data
 
 
 def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> None:

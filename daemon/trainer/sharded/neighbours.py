@@ -75,7 +75,7 @@ class _Line:
         if not descriptors:
             raise ConnectionResetError
         try:
-            self.outbox = np.frombuffer(mmap.mmap(descriptors[0], 0, access=mmap.ACCESS_READ), np.uint8)
+            self.outbox = np.frombuffer(mmap.mmap(descriptors[0], 0), np.uint8)  # torch warns of a read-only array
         finally:
             os.close(descriptors[0])
 

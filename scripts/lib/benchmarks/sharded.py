@@ -38,9 +38,6 @@ from targets import Target, close
 
 from patchswarm import Publisher, Shard
 
-from .step.footprint import files_in
-from .step.ranks import PRELOAD as SLIM_PRELOAD
-
 STREAM = "bench"
 MIB = 1 << 20
 HIDDEN, INTERMEDIATE, VOCABULARY = 2048, 5632, 16001
@@ -56,6 +53,7 @@ CASES = ("nodes", "columns")
 COLUMN_JOBS = ((1, 2), (1, 8), (2, 2))
 """The nodes and all ranks of each job of the case `columns`. Those of one node have a target."""
 MATRIX = 4096, 8192
+SLIM_PRELOAD = ("torch.distributed.tensor", "patchswarm.daemon.trainer.publisher")
 
 
 @dataclass(frozen=True)
@@ -226,8 +224,8 @@ def other_traffic(node_of: Mapping[int, int]) -> dict[tuple[str, str], int]:
 
 def storage_bytes(node: Node) -> int:
     """Return the bytes of a node's home and slots."""
-    files = files_in(node.home) | files_in(Path(node.client.node().slot_dir))
-    return sum(file.st_blocks * 512 for file in files.values())
+    command = ["du", "--summarize", "--total", "--block-size=1", str(node.home), node.client.node().slot_dir]
+    return int(subprocess.run(command, capture_output=True, check=False).stdout.split()[-2])  # files may vanish
 
 
 def tensors_digest(host: Node) -> str:

@@ -15,9 +15,10 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from support.rank_threads import Job, bytes_of, export_of, shard, small_slabs
 
+from patchswarm import Shard
 from patchswarm.daemon.trainer.errors import ShardedPublishError
 from patchswarm.daemon.trainer.link import Link
-from patchswarm.daemon.trainer.sharded import group, neighbours
+from patchswarm.daemon.trainer.sharded import group, neighbours, schedule
 from patchswarm.daemon.trainer.tensors.arrays import Reader
 from patchswarm.daemon.trainer.transport.ranges import copy_range
 
@@ -81,12 +82,21 @@ def test_a_slab_is_joined_across_buffers_that_end_inside_its_rows():
     def supply(_, exchange):
         with exchange.running():
             for (name, offset, size), tensor, _ in exchange.sources():
-                for start, end in pairwise(min(each, size) for each in (0, 6, 30, 170, size)):
+                for start, end in pairwise(min(each, size) for each in (0, 6, 30, 250, size)):
                     out = memoryview(written)[offset + start : offset + end]
                     copy_range(Reader(), name, tensor, job.specs[name], start, out)
 
     assert [each.exception() for each in job.each(supply)] == [None] * 4
     assert written == EXPECTED["w"]
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.bfloat16, torch.float32])
+def test_every_bit_pattern_survives_the_join(dtype, monkeypatch):
+    monkeypatch.setattr(schedule, "_SLAB_BYTES", (1 << 16, 1 << 16))
+    whole = torch.arange(-(1 << 15), 1 << 15).short().view(256, 256).view(dtype)
+    parts = {0: whole[:, :38].contiguous(), 38: whole[:, 38:].contiguous()}
+    job = Job([export_of({"w": Shard(each, whole.shape, (0, at))}, None) for at, each in parts.items()], (0, 0))
+    assert job.run() == {"w": whole.view(torch.uint8).numpy().tobytes()}
 
 
 def test_the_exchange_after_a_failed_one_is_right():
