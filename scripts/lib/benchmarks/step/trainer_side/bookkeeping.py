@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
-import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -29,7 +28,7 @@ from patchswarm.protocol.wire.signatures import peek, sign
 from .. import meter
 from ..fleet import STREAM, TIMEOUT_S, Figures, Setup, enrol
 from ..projection import NODES, RANKS_PER_NODE
-from . import hollow
+from . import PYTHON, hollow
 from .cuts import Cuts
 
 _CHUNKS = 64
@@ -40,7 +39,7 @@ def second_step(setup: Setup, cuts: Cuts) -> Figures:
     with tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as root, LocalFleet(Path(root)) as fleet:
         head, notes = enrol(fleet, "head", setup, {"slot_dir": f"{root}/slots"}), Path(root) / "notes"
         preload = meter.counting_gil(head.log.with_suffix(".gil"))
-        head.daemon = (*preload, f"{hollow.NOTES}={notes}", sys.executable, "-P", "-m", hollow.__name__, "daemon")
+        head.daemon = (*preload, f"{hollow.NOTES}={notes}", *PYTHON, "-m", hollow.__name__, "daemon")
         head.start()
         job = _Job(head, notes, cuts)
         job.publish(Mode.SNAPSHOT)

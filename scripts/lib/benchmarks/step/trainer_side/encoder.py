@@ -33,6 +33,7 @@ from ..fleet import STREAM, Figures, Setup, spent
 from ..model import Generator
 from ..projection import NODES
 from ..terabyte.measurement import LAYER
+from . import PYTHON
 from .cuts import Cuts
 
 _STEPS = 3
@@ -48,7 +49,7 @@ def per_byte(setup: Setup, spans: int, job_bytes: int) -> Figures:
         tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder) as memory,
     ):
         arguments = json.dumps([disk, memory, setup.size_bytes // 2, setup.share, spans, job_bytes])
-        command = [*meter.counting_gil(Path(disk) / "gil"), sys.executable, "-P", "-m", __name__, arguments]
+        command = [*meter.counting_gil(Path(disk) / "gil"), *PYTHON, "-m", __name__, arguments]
         figures: Figures = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     return figures
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
-import sys
 import time
 from typing import Any
 
@@ -17,7 +15,7 @@ from patchswarm.daemon.trainer.sharded.group import RankGroup
 from ..fleet import TIMEOUT_S, Figures, Setup
 from ..projection import NODES, RANKS_PER_NODE, job_bytes
 from ..terabyte.measurement import LAYER
-from . import bookkeeping, encoder
+from . import PYTHON, bookkeeping, encoder
 from .cuts import Cuts
 
 _PATCH_BYTES_PER_CHANGE = 1.6
@@ -38,10 +36,9 @@ def of_daemons(setup: Setup, layers: int) -> dict[int, Figures]:
 
 def of_ranks(setup: Setup) -> Figures:
     """Return the CPU seconds of the plan's check, and those that a byte in column shards adds within a node."""
-    options = argparse.Namespace(dir=setup.folder, mib=setup.size_bytes // 4 >> 20, steps=3)
+    options = argparse.Namespace(dir=setup.folder, mib=setup.size_bytes // 2 >> 20, steps=3)
     rows, columns = rank_cpu_by_axis(1, RANKS_PER_NODE, options)
-    command, environment = [sys.executable, "-P", "-c", _PLAN_CHECK], os.environ | {"OMP_NUM_THREADS": "1"}
-    output = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout
+    output = subprocess.check_output([*PYTHON, "-c", _PLAN_CHECK])
     return {"plan": float(output.split()[-1]), "columns": max(columns - rows, 0.0) / 2**30}
 
 
