@@ -264,12 +264,11 @@ class NodeService:
             is_overwritten = replica.gate.is_overwriting  # first, since a commit may fall between
             current, left_s = replica.newest(), deadline - time.monotonic()
             replica.rebuilds.want_files("a program waited for a version")
-            if isinstance(current, PendingVersion) and replica.slots.prefers_one:  # a head's answer has a path
-                if _reached(current, at_least, epoch):
+            if current is not None and _reached(current, at_least, epoch):
+                if lacks_path := isinstance(current, PendingVersion) and replica.slots.prefers_one:
                     left_s += max(_FILES_S - timeout_s, 0)
-            elif current is not None and _reached(current, at_least, epoch):
                 # An overwritten version cannot be leased, so it is only for a caller that will not ask again.
-                if not is_overwritten or (left_s <= 0 and timeout_s < LONG_POLL_S):
+                if not (is_overwritten or lacks_path) or (left_s <= 0 and timeout_s < LONG_POLL_S):
                     return version_info(replica, current)
                 left_s = min(left_s, BUSY_RETRY_S)  # an aborted publish sets no event
             if left_s <= 0:

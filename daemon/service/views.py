@@ -44,8 +44,12 @@ def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
 
 
 def stream_files(replica: Replica) -> StreamFiles | None:
-    """Describe how far the files are behind, if they are rebuilt on demand even for an engine, as a head's are not."""
-    if not replica.on_demand or replica.slots.prefers_one:
+    """Describe how far the files are behind, if they are rebuilt on demand.
+
+    A head says so only while a reader waits, whose client would time out otherwise. Gateways there must not take it for
+    a host that gives relative deltas.
+    """
+    if not replica.on_demand or (replica.slots.prefers_one and not replica.rebuilds.is_awaited):
         return None
     base = replica.pending.base()
     return StreamFiles(

@@ -163,6 +163,8 @@ class StreamEndpoints:
             epoch = current.epoch if query.epoch is None else query.epoch
             if (current.epoch, current.version) >= (epoch, query.min):
                 wanted = ", but the next version is overwriting it" if status.publisher else ", which has just arrived"
+                if status.publisher and current.on_demand:
+                    wanted = ", but its files are still being rebuilt"
             elif epoch != current.epoch:
                 here, wanted = f"{here} of epoch {current.epoch}", f", not yet version {query.min} of epoch {epoch}"
         raise VersionNotReadyError(

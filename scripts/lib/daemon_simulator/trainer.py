@@ -38,6 +38,7 @@ class Trainer:
         """Whether a single rank publishes a directory instead of tensors. None leaves that to chance."""
         self.ranks: int | None = None
         """How many ranks a trainer on the head alone has. None leaves that to the scenario."""
+        self.always_in_background = False
         self.side_files: Tree = {}
         self.options: list[object] = []
         """Further options of `train`."""
@@ -153,7 +154,8 @@ class Trainer:
     def _start_ranks(self, label: str) -> list[Process]:
         def publish(node: Machine, rank: Rank, weights: Weights) -> PublishResult | None:
             publisher = Publisher(STREAM, client=Client(node.socket), shard_bytes=self._world.scenario.model_bytes // 2)
-            if rank.size == 1 and sum(label.encode()) % 3 == 0:  # a random draw would change what follows in each seed
+            is_turn = sum(label.encode()) % 3 == 0  # a random draw would change what follows in each seed
+            if rank.size == 1 and (self.always_in_background or is_turn):
                 publisher.publish_async(weights, label=label, layout_change=True).result()
             elif rank.size == 1:
                 publisher.publish(weights, label=label, layout_change=True)

@@ -19,9 +19,7 @@ def leave_behind(s, steps=3):
 def readers_on_one_machine_get_files(s):
     version = leave_behind(s)
     assert s.head.status().files is None  # or a gateway would ask for relative deltas
-    found = s.call(s.head, "wait", STREAM, version, 0)
-    assert found, "the version has no files"
-    assert found.path
+    assert s.call(s.head, "wait", STREAM, version, 0).path, "the version has no files"
     engine = Engine(s, s.head, version, is_relative=False)
     for _ in range(2):
         assert engine.step(during=s.publish) == s.history.latest
@@ -33,6 +31,19 @@ def readers_on_one_machine_get_files(s):
     assert s.fleet.pull(s.head) == version
     reader.release()
     experiments.check_pins(s.fleet)
+
+
+@drill()
+def a_lease_on_one_machine_outlasts_the_clients_timeout(s):
+    def stall(operation):
+        if "journal" in operation and not s.counts["slow disk"]:
+            s.world.count("slow disk")
+            s.sleep(40)
+
+    version = leave_behind(s)
+    with s.watching(s.head, stall, ("sync",)):
+        assert s.read(s.head) == version, s.head.failure
+    assert s.counts["slow disk"]
 
 
 @drill(has_mirror=True)

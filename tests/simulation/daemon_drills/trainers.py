@@ -1,11 +1,13 @@
 """Sharded and scheduled trainers lose ranks, shares and nodes."""
 
 from functools import partial
+from unittest import mock
 
 from daemon_simulator import experiments
 from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.service.tensors import memory_source
 
 from .stage import drill, fill_disk
 
@@ -155,3 +157,23 @@ def expired_steps_wait_on_the_head_for_the_only_host_with_their_base(s, restarts
     s.sleep(4)
     host.start()
     s.expect(host, version, 10)
+
+
+@drill(has_small_chunks=True)
+def a_trainer_dies_while_the_head_reads_its_copy_in_ram(s):
+    def kill_trainer(head):
+        if rank := head.process("rank"):
+            s.world.scheduler.end(rank)
+
+    s.trainer.saves_files, s.trainer.always_in_background = False, True
+    before, aborted = s.publish(), 0
+    with mock.patch.object(memory_source, "_size_in_ram", wraps=memory_source._size_in_ram) as passed:
+        for _ in s.sweep(s.head, s.try_to_publish, kill_trainer, stride=5):
+            s.sleep(1)
+            assert (version := s.read(s.head)) >= s.history.latest
+            aborted += passed.called and version == before
+            before = s.publish()
+            passed.reset_mock()
+    assert aborted, "no trainer has died while the daemon had its files"
+    s.reboot(s.head)
+    experiments.check_promise(s.fleet, s.trainer)

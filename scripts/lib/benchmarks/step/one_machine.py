@@ -10,28 +10,34 @@ from local_fleet import LocalFleet
 from rank_pool import RankPool
 
 from . import footprint, meter, ranks
-from .fleet import STREAM, WARM_UP_STEPS, Figures, Setup, enrol
+from .fleet import STREAM, WARM_UP_STEPS, Figures, Setup, enrol, reach
 from .meter import Meter
 from .model import Model
 
 RANKS = 2
+_CPU = " CPU s per GiB"
 TARGETS: dict[str, tuple[float | None, str]] = {
-    "written per step": (0.02, "models"),
-    "daemon per step": (None, "CPU s per GiB"),
-    "written for a lease after the steps": (None, "models"),
-    "daemon for a lease after the steps": (None, "CPU s per GiB"),
+    "written per step, alone": (0.02, " models"),
+    "daemon per step, alone": (None, _CPU),
+    "written for a lease after those steps": (None, " models"),
+    "daemon for a lease after those steps": (None, _CPU),
+    "written per step, with a host": (0.02, " models"),
+    "daemon per step, with a host": (None, _CPU),
 }
-RATIOS = {"daemon per step": 0.4}
+RATIOS = {"daemon per step, alone": 0.4, "daemon per step, with a host": 0.4}
 
 
 def run(setup: Setup, steps: int) -> Figures:
-    """Publish steps that nothing reads on the head, and then lease the last one there and compare its bytes."""
+    """Publish steps that nothing reads on the head, lease the last one there, and publish more for a host.
+
+    The host rebuilds on demand, as under `serve`, so the patches then have one band instead of four.
+    """
     with contextlib.ExitStack() as stack:
         homes, memory = (
             Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=folder)))
             for folder in (setup.disk, setup.folder)
         )
-        head = enrol(stack.enter_context(LocalFleet(homes)), "head", setup, {})
+        head = enrol(fleet := stack.enter_context(LocalFleet(homes)), "head", setup, {})
         meter.start(head, count_gil=False)
         daemon, model = Meter.of(head), Model(memory / "trainer", setup.size_bytes, setup.share)
         pool = stack.enter_context(RankPool([head.home] * RANKS, ranks.PRELOAD))
@@ -41,16 +47,29 @@ def run(setup: Setup, steps: int) -> Figures:
             meter.wait_until_idle([daemon], 0.5)
             return daemon.written_bytes() / model.size_bytes, daemon.read().cpu_s * 2**30 / model.size_bytes
 
-        def publish(count: int) -> tuple[float, float]:
+        def used_since(before: tuple[float, float], count: int = 1) -> list[float]:
+            return [(late - early) / count for early, late in zip(before, used(), strict=True)]
+
+        def publish(count: int) -> list[float]:
+            before = used()
             for _ in range(count):
                 model.step()
                 pool.run(ranks.publish)
                 footprint.write_back(homes)  # so that no two steps share a write
-            return used()
+            return used_since(before, count)
 
-        before, after = publish(1 + WARM_UP_STEPS), publish(steps)
-        with head.client.lease(STREAM) as lease:
-            model.check_files(lease.path)
-        per_step = ((late - early) / steps for early, late in zip(before, after, strict=True))
-        for_lease = (late - early for early, late in zip(after, used(), strict=True))
-        return dict(zip(TARGETS, (*per_step, *for_lease), strict=True))
+        def lease() -> list[float]:
+            before = used()
+            with head.client.lease(STREAM) as leased:
+                model.check_files(leased.path)
+            return used_since(before)
+
+        publish(1 + WARM_UP_STEPS)
+        alone = publish(steps) + lease()
+        meter.start(host := enrol(fleet, "host", setup, {"rebuild": "on_demand"}), count_gil=False)
+        reach(host, 1 + WARM_UP_STEPS + steps)
+        publish(WARM_UP_STEPS)
+        with_host = publish(steps)
+        reach(host, 1 + 2 * (WARM_UP_STEPS + steps))
+        lease()
+        return dict(zip(TARGETS, alone + with_host, strict=True))

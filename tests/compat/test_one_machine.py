@@ -1,0 +1,55 @@
+"""Released programs and homes work on a head that runs all ranks, and leaves its files behind."""
+
+import asyncio
+import subprocess
+
+import pytest
+from compat.test_control_rights import site, until_status  # noqa: F401
+from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
+from compat.test_sharded_upgrade import check
+from daemon.conftest import WAIT_S
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.sharded.conftest import tensors
+from support.plain_job import job
+from support.released import FIFTH, THIRD, released_command, released_python
+
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):  # noqa: F811
+    head, steps = add(site.fleet, "head", released_command(FIFTH)), checkpoints(tmp_path)
+    head.start()
+    write_weights(root / "side", 1)
+    with job(released_python(FIFTH), [head.home / "patchswarm.sock"] * 2, "qwen", root / "side") as publish:
+
+        def leave_behind():
+            for _ in range(3):
+                version, share = publish(folder := next(steps))
+                assert share < 0.1
+            current = head.client.status("qwen").current
+            assert (current.version, current.path) == (version, None)
+            return version, folder
+
+        async def served(version):
+            async with asyncio.timeout(WAIT_S):
+                while True:
+                    answer = await until_status(gateway, 200, "/generate", {"text": "hi"})
+                    if answer.headers["X-Weight-Version"] == str(version):
+                        return
+
+        publish(next(steps))
+        switch(head, CURRENT)
+        _, folder = leave_behind()
+        pull = [*released_command(THIRD), "pull", "--stream", "qwen", "--out", root / "pulled", "--home", head.home]
+        await asyncio.to_thread(subprocess.run, pull, check=True)
+        assert tensors(root / "pulled") == tensors(folder)
+
+        version, _ = leave_behind()
+        engine = await site.enter(ContractSglang())
+        options = ("--home", head.home, "--stream", "qwen", "--engine", "sglang", "--engine-url", engine.url)
+        gateway, _ = site.start(released_command(THIRD), "gateway", *options)
+        await served(version)
+        version, _ = await asyncio.to_thread(publish, folder := next(steps))
+        await served(version)
+        check(head, version, folder)
