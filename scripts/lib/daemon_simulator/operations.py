@@ -20,7 +20,7 @@ _NOTICE_S: Final = 8.0
 def publish(fleet: Fleet, trainer: Trainer) -> None:
     """Train and publish one step, or several in a row."""
     world, scenario = fleet.world, fleet.world.scenario
-    is_long = (scenario.window or scenario.has_documented_disk) and len(fleet.machines) < 4
+    is_long = (scenario.window or scenario.has_documented_disk or scenario.ranks > 1) and len(fleet.machines) < 4
     for _ in range(world.random.choice((1, 2, 5) if is_long else (1, 1, 1, 2))):
         trainer.model.step(world.random.choice((0.01, 0.3, 0.6) if scenario.has_dense_steps else (0, 0.01, 0.01, 0.05)))
         if scenario.has_layout_changes and world.chance(0.3):

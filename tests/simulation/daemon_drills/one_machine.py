@@ -93,7 +93,7 @@ def one_machine_publishes_a_step_right_after_a_reboot(s):
 
 
 @drill("roomy", 0.02, window=8, retain_versions=1)
-@drill("documented_disk", 0.1, has_documented_disk=True, model_bytes=512 << 10)
+@drill("documented_disk", 0.03, has_documented_disk=True, model_bytes=512 << 10)
 def retention_keeps_the_only_chain_of_one_machine_and_bounds_its_disk(s, share):
     s.trainer.ranks, used = 2, []
     for _ in range(24):

@@ -170,7 +170,8 @@ def a_trainer_dies_while_the_head_reads_its_copy_in_ram(s):
     with mock.patch.object(memory_source, "_size_in_ram", wraps=memory_source._size_in_ram) as passed:
         for _ in s.sweep(s.head, s.try_to_publish, kill_trainer, stride=5):
             s.sleep(1)
-            assert (version := s.read(s.head)) >= s.history.latest
+            version = s.read(s.head)
+            assert version >= s.history.latest
             aborted += passed.called and version == before
             before = s.publish()
             passed.reset_mock()
