@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import msgspec
 import numpy as np
@@ -22,8 +22,11 @@ _DECODER: Final = msgspec.msgpack.Decoder(Request)
 READ_BYTES: Final = 1024 * 1024
 
 
-async def read_body(reader: asyncio.StreamReader, size: int) -> View:
-    """Do what `readexactly` does. That would fault in a large message twice, and numpy asks for huge pages."""
+async def read_body(reader: asyncio.StreamReader, size: int, plain: asyncio.BaseTransport | None = None) -> View:
+    """Do what `readexactly` does. That would fault in a large message twice, and numpy asks for huge pages.
+
+    With the reader's `plain` transport, which has no TLS, whatever has not arrived yet is read without a copy.
+    """
     if size <= READ_BYTES:
         return await reader.readexactly(size)
     body = room = np.empty(size, np.uint8).data
@@ -32,7 +35,22 @@ async def read_body(reader: asyncio.StreamReader, size: int) -> View:
             raise asyncio.IncompleteReadError(b"", size)
         room[: len(data)] = data
         room = room[len(data) :]
+        if room and plain is not None and not plain.is_closing():  # the reader's buffer is empty now
+            await _receive_into(cast("asyncio.ReadTransport", plain), room)
+            break
     return body
+
+
+async def _receive_into(transport: asyncio.ReadTransport, room: memoryview) -> None:
+    transport.pause_reading()
+    with socket.fromfd(transport.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as own:
+        own.setblocking(False)
+        while room:
+            if not (size := await asyncio.get_running_loop().sock_recv_into(own, room)):
+                raise asyncio.IncompleteReadError(b"", len(room))
+            room = room[size:]
+    if not transport.is_closing():
+        transport.resume_reading()
 
 
 class Connection:
@@ -66,7 +84,7 @@ class Connection:
                 size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "little")
                 if size > limit_bytes:
                     return
-                self._frames.put_nowait(await read_body(self._reader, size))
+                self._frames.put_nowait(await read_body(self._reader, size, self._writer.transport))
 
     async def receive(self, kind: type[M]) -> M:
         """Return the next message. Raises MessageError if it is not of this kind, and UnavailableError on a timeout."""

@@ -26,7 +26,7 @@ from ...errors import ConfigError, InUseError
 from ...runtime.peer_credentials import peer_credentials
 from ...trainer.transport import messages
 from ..views import publish_result
-from .connection import READ_BYTES, Connection
+from .connection import Connection
 from .memory_source import MemorySource
 from .sharded_session import BATCHES_AT_ONCE, ShardedSessions, failure_of
 from .shared_memory import SpareMemory
@@ -67,7 +67,7 @@ class TensorServer:
 
     @contextlib.asynccontextmanager
     async def _accepting(self, listener: socket.socket) -> AsyncIterator[None]:
-        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener, limit=READ_BYTES)):
+        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener)):
             yield
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 
 import msgpack
 import pytest
@@ -19,17 +20,24 @@ REPORT = pack(PartReport(Mode.BOTH, [PatchPart(bytes(32), 0, b"")], b"trees", [(
 PARTS = [(b"receipt", bytes(range(251)) * (READ_BYTES // 100)), (b"", b"")]
 
 
-@pytest.mark.parametrize("missing", [0, 1])
-async def test_a_large_commit_arrives_whole_or_not_at_all(missing):
-    length, *pieces = m.frame_pieces(m.Commit(loads(memoryview(dumps(PARTS)))))
-    reader = asyncio.StreamReader()
-    reading = asyncio.create_task(read_body(reader, int.from_bytes(length, "little") + missing))
-    for piece in pieces:
-        reader.feed_data(piece)
-        await asyncio.sleep(0)
-    reader.feed_eof()
-    with pytest.raises(asyncio.IncompleteReadError) if missing else contextlib.nullcontext():
-        assert msgpack.unpackb(await reading) == ["Commit", [list(part) for part in PARTS]]
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize("missing", [0, 5])
+def test_a_large_commit_arrives_whole_or_not_at_all(loop, is_plain, missing):
+    async def exchange():
+        (reader, ours), (_, theirs) = [await asyncio.open_unix_connection(sock=each) for each in socket.socketpair()]
+        with contextlib.closing(theirs):
+            theirs.writelines([*m.frame_pieces(m.Commit(loads(memoryview(dumps(PARTS))))), b"next"])
+        with contextlib.closing(ours):
+            size = int.from_bytes(await reader.readexactly(m.LENGTH_BYTES), "little") + missing
+            body = await read_body(reader, size, ours.transport if is_plain else None)
+            return msgpack.unpackb(body), await reader.read()
+
+    with (
+        asyncio.Runner(loop_factory=pytest.importorskip(loop).new_event_loop) as runner,
+        pytest.raises(asyncio.IncompleteReadError) if missing else contextlib.nullcontext(),
+    ):
+        assert runner.run(exchange()) == (["Commit", [list(part) for part in PARTS]], b"next")
 
 
 @given(st.integers(0, len(REPORT)), st.integers(0, 2), st.binary(max_size=5))
