@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import BLOCK_BYTES
@@ -19,7 +20,6 @@ from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..files import Files
 from ..memory_map import prefault
 from ..parallel import for_each
-from ..patch.spans import Numbers, Spans, merged
 from .partial_copy import first_blocks
 
 _NO_RESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000)  # mmap(2); Python names it from 3.13
@@ -59,7 +59,7 @@ class WriteBuffer(MappedFiles):
             return self._target.writable(file)
         return self._data[self._firsts[file] * BLOCK_BYTES :][: self.layout.files[file].size]
 
-    def hold(self, blocks: Numbers) -> None:
+    def hold(self, blocks: NDArray[np.int64]) -> None:
         """Make some blocks usable, and flush others to make room. If they do not fit, writes go to the files."""
         wanted = set(blocks.tolist())
         self._is_bypassed = not 0 < len(wanted) <= self._most_blocks
@@ -72,7 +72,7 @@ class WriteBuffer(MappedFiles):
         for_each(self._load, [block for block in sorted(wanted - self._held) if not self._blank[block]], self._threads)
         self._held |= wanted
 
-    def flush(self, blocks: Numbers) -> None:
+    def flush(self, blocks: NDArray[np.int64]) -> None:
         """Write the changed pages of some blocks to the files, and free their memory."""
         held = self._held.intersection(blocks.tolist())
         for_each(self._store, sorted(held), self._threads)
@@ -102,9 +102,9 @@ class WriteBuffer(MappedFiles):
         self._memory.madvise(mmap.MADV_DONTNEED, block * BLOCK_BYTES, BLOCK_BYTES)
 
 
-def _changed(old: Bytes, new: Bytes) -> Spans:
+def _changed(old: Bytes, new: Bytes) -> NDArray[np.intp]:
     """Return the ranges in which two blocks differ, in whole units. The last may reach beyond their end."""
     whole = old.size - old.size % _UNIT_BYTES
     words = old[:whole].view(np.uint64) != new[:whole].view(np.uint64)
     differs = np.append(words.reshape(-1, _UNIT_BYTES // 8).any(axis=1), (old[whole:] != new[whole:]).any())
-    return merged((np.flatnonzero(differs)[:, None] + (0, 1)) * _UNIT_BYTES)
+    return np.flatnonzero(np.diff(differs, prepend=False, append=False)).reshape(-1, 2) * _UNIT_BYTES
