@@ -2,7 +2,7 @@
 
 Invariant: every byte of a tensor comes from a block that matches the signed digest table.
 
-Locking: one excerpt is written at a time, which bounds the memory. The ranks of an engine ask at once, and share it.
+Locking: each stream writes one excerpt at a time, which bounds the memory. An engine's ranks ask at once, and share it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Excerpts:
     def __init__(self, replica_of: Callable[[str], Replica]) -> None:
         self._replica_of = replica_of
         self._shared: dict[tuple[str, str, frozenset[str]], _Shared] = defaultdict(_Shared)
-        self._writing = asyncio.Lock()
+        self._writing: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @asynccontextmanager
     async def open(self, stream: str, manifest: str, tensors: Collection[str]) -> AsyncIterator[int]:
@@ -56,7 +56,7 @@ class Excerpts:
         shared = self._shared[stream, manifest, names]
         shared.readers += 1
         try:
-            async with self._writing:
+            async with self._writing[stream]:
                 shared.file = shared.file or await _write(replica, bytes.fromhex(manifest), names)
             yield shared.file.fileno()
         finally:

@@ -46,6 +46,7 @@ AREAS = {
     *("update in a trainer's pause", "drain in a trainer's pause", "trainer leaves its pause to expire"),
     *("somebody else's pause", "somebody else's sleep", "somebody else's sleep without weights"),
     *("restart in a turn", "reload in a turn", "hold on another node", "gateway stopped", "gateway killed"),
+    "delta check on a sample",
 }
 
 

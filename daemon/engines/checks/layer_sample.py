@@ -112,7 +112,7 @@ class LayerKinds:
         held: list[tuple[tuple[_Layer, str], torch.Tensor]] = []
         for layer in self.layers:
             breathe()
-            modules, traits = dict(self._modules[layer.name].named_modules()), set()
+            modules, traits = dict(self._modules[layer.name].named_modules()), set[Hashable]()
             for key, value in references(modules, self._modules.values(), HELPER_DEPTH, shared=True):
                 path, kind = f"{key.module}.{key.attribute}".translate(_NO_DIGITS), type(value)
                 traits.add((path, kind, _trait(value)))
@@ -268,7 +268,7 @@ def _note_numbers(layers: Sequence[_Layer]) -> None:
 
 def _by_layer(keys: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
     """Return the paths of some tensors within their layers."""
-    paths = defaultdict(set)
+    paths: dict[str, set[str]] = defaultdict(set)
     for module, attribute in keys:
         paths[layer := _prefix(module)].add(f"{module.removeprefix(layer)}.{attribute}")
     return paths

@@ -12,6 +12,8 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import torch
 
+from ....storage.limits import usable_threads
+from ....storage.parallel import for_each
 from .sums.plan import ReadPlan, ReadPlans
 from .tensor_search import Key, attributes, has_data, search
 from .tracing import Axis, Indices, extent
@@ -19,6 +21,8 @@ from .tracing import Axis, Indices, extent
 K = TypeVar("K")
 
 _WORDS: Final = 1 << 20
+_THREAD_WORDS: Final = 1 << 18
+_THREADS: Final = usable_threads(8)
 _WORD_PLAN: Final = ReadPlans([ReadPlan((Axis(1, 1, 16),), 64, 64)]).code
 HELPER_DEPTH: Final = 8
 """Kernels keep tensors in helper objects, as in `quant_method.moe_kernel.fused_experts`."""
@@ -82,9 +86,12 @@ def _host_checksum(data: torch.Tensor) -> torch.Tensor:
     """Sum 64-bit words as verification does, which is several times faster than torch on a CPU."""
     from .sums import numba_kernel  # brings numba
 
-    total, work = np.zeros(1, np.uint64), np.array([[2 * data.data_ptr(), 0, 0, 0, data.numel() // 8, 64, 0]])
-    numba_kernel.add_sums(work, _WORD_PLAN, total)
-    return torch.from_numpy(total.view(np.int64))
+    address, words = 2 * data.data_ptr(), data.numel() // 8
+    starts = range(0, words, _THREAD_WORDS)
+    work = [np.array([[address, 0, 0, at, min(at + _THREAD_WORDS, words), 64, n]]) for n, at in enumerate(starts)]
+    sums, threads = np.zeros(len(work), np.uint64), min(len(work), _THREADS)
+    for_each(lambda row: numba_kernel.add_sums(row, _WORD_PLAN, sums), work, threads)
+    return torch.from_numpy(sums.view(np.int64))
 
 
 def _factors(device: torch.device) -> torch.Tensor:

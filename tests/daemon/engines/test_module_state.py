@@ -39,6 +39,14 @@ def test_a_fingerprint_changes_with_one_bit(dtype, view):
     assert differing(before, model) == {"kernel.packed.0"}
 
 
+@pytest.mark.parametrize("place", [0, (1 << 18) - 1, 1 << 18, -1])
+def test_a_fingerprint_covers_each_part_that_a_thread_sums(place):
+    model = having(torch.nn.Module(), torch.zeros((1 << 19) + 3, dtype=torch.int64))
+    before = fingerprints(model)
+    model.packed[place] = 1
+    assert differing(before, model) == {"packed"}
+
+
 def test_a_fingerprint_changes_with_order_and_signs_and_ignores_the_kv_cache():
     model = torch.nn.Module()
     model.swapped, model.negated, model.kv_cache = torch.arange(4.0), torch.ones(4), torch.ones(4)

@@ -215,7 +215,7 @@ def _measure(side: _Side, rounds: int, *, settle: bool) -> tuple[Figures, list[o
         rows.append(row | (side.first_check() if number == 1 else {}))
         answers.append(logprobs)
     figures = {name: statistics.median(row[name] for row in rows[WARM_UP_STEPS:]) for name in rows[-1]}
-    figures |= {f"first update: {name}": rows[0].get(name, 0.0) for name in _FIRST}
+    figures |= {f"first update: {name}": rows[0][name] for name in _FIRST if name in rows[0]}
     figures["slowest first token, s"] = max(row["first token, s"] for row in rows[WARM_UP_STEPS:])
     for name in "trainer CPU, s", "written, MB":  # a median would hide periodic work
         figures[name] = statistics.fmean(row[name] for row in rows[WARM_UP_STEPS:])
@@ -251,8 +251,9 @@ def engine(kind: str, size_bytes: int, rounds: int, disk: Path, say: Callable[[s
         raise SystemExit(f"the logprobs are wrong, or the steps did not change them: {answers}, not {expected}")
     say(f"{kind}, sparse_disk: its logprobs are right too", others[-1] == expected)
     say(f"{kind}: model, GB", size_bytes / 1e9)
-    for name in theirs:
-        say(f"{kind}, sparse_disk: {name}", theirs[name])
+    for name in ours:
+        if name in theirs:
+            say(f"{kind}, sparse_disk: {name}", theirs[name])
         say(f"{kind}, patchswarm: {name}", ours[name])
     limits = {"first token, s": 0.5, "publish, s": 1, "trainer CPU, s": 1, "pause, s": 0.25, "patch, MB": 0.25}
     limits["first update: first token, s"] = 1
