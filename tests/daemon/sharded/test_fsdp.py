@@ -297,12 +297,13 @@ def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_ga
 
 
 def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluster, alone):
-    with cluster.ranks(0, 1, 2, 3) as ranks:
+    with cluster.ranks(0, 1, 2, 2) as ranks:  # it has a neighbour, and peers over gloo
         ranks.run(jobs.start_shards, "swapping", alone["base"])
+        cluster.check(ranks.run(jobs.publish)[0], reference=alone["bf16"])
         outcomes = ranks.attempt(jobs.die_while_swapping, 3)
     assert outcomes.pop(3) == Raised()
     assert_failed(outcomes, "ShardedPublishError", "rank 3 died")
-    assert not cluster.head.client.versions("swapping")
+    assert len(cluster.head.client.versions("swapping")) == 1
 
 
 def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_for(cluster, two):
@@ -367,6 +368,18 @@ def test_mistakes_are_explained_on_every_rank(cluster, two):
     with cluster.ranks(1, 2) as headless:
         headless.run(jobs.start, "mistakes")
         assert_failed(headless.attempt(jobs.publish), "ShardedPublishError", "is the head")
+
+
+def test_a_change_on_one_rank_is_noticed_while_the_others_reuse_their_plans(cluster, two):
+    two.run(jobs.start, "replanned", "moe")
+    cluster.step(two)
+    cluster.step(two)
+    two.run(jobs.hook_state, 1, doubled="model.layers.0.mlp.experts.down_proj")
+    cluster.step(two)
+    two.run(jobs.hook_state, 1, added="extra")
+    for _ in range(2):
+        assert_failed(two.attempt(jobs.publish), "LayoutChangedError", "1 new: extra")
+    assert two.run(jobs.publish, layout_change=True)[0].version == 4
 
 
 def test_another_world_size_continues_the_stream(cluster, two, four):
