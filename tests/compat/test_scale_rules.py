@@ -48,7 +48,7 @@ def test_a_released_rank_starts_fresh_scales_and_cannot_change_served_ones(root,
         head, host = fleet.nodes.values()
         Publisher("kept", client=head.client).publish(plain, quantize_like=served)
         with job([released_python(FIFTH), PYTHON], [head.client.socket] * 2, "plain") as publish:
-            check(host, "plain", publish(plain)[0], plain)
+            check(host, "plain", publish(plain, columns=True)[0], plain)
             for restart in ("fresh", None):
                 check(host, "fresh", publish(plain, restart, quantize_like=served)[0], fresh)
             assert capfd.readouterr().err.count("because a rank runs 0.4.0") == 1

@@ -15,7 +15,7 @@ def job(python, sockets, stream, side_files=""):
 
     Yields a function that publishes a folder's tensors, and returns the version and the patch's share of the model.
     The folder's name becomes the version's label. With `restart`, the ranks make new publishers for that stream.
-    Bad input raises ValueError.
+    With `columns`, they split each tensor's last dimension. Bad input raises ValueError.
     """
 
     def publish(folder, restart=None, **options):
@@ -38,6 +38,13 @@ def job(python, sockets, stream, side_files=""):
         yield publish
 
 
+def columns_of(tensor, rank, world):
+    from patchswarm import Shard
+
+    first, end = (tensor.shape[-1] * each // world for each in (rank, rank + 1))
+    return Shard(tensor[..., first:end], tensor.shape, (*[0] * (tensor.ndim - 1), first))
+
+
 def run_rank(stream, store, rank, world, side_files):
     import torch
     from safetensors.torch import load_file
@@ -55,6 +62,8 @@ def run_rank(stream, store, rank, world, side_files):
         for path in folder.glob("*.safetensors"):
             tensors |= load_file(path)
         own = dict(sorted(tensors.items())[rank::world])
+        if options.pop("columns", False):
+            own = {key: columns_of(each, rank, world) for key, each in tensors.items()}
         try:
             version = publisher.publish_model(own, label=folder.name, timeout_s=120, **options)
         except BadInputError as error:
