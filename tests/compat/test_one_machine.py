@@ -20,8 +20,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(900)]
 async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):  # noqa: F811
     head, steps = add(site.fleet, "head", released_command(FIFTH)), checkpoints(tmp_path)
     head.start()
+    socket = head.home / "patchswarm.sock"
     write_weights(root / "side", 1)
-    with job(released_python(FIFTH), [head.home / "patchswarm.sock"] * 2, "qwen", root / "side") as publish:
+    with job(released_python(FIFTH), [socket] * 2, "qwen", root / "side") as publish:
 
         def leave_behind():
             for _ in range(3):
@@ -35,19 +36,19 @@ async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):  
             async with asyncio.timeout(WAIT_S):
                 while True:
                     answer = await until_status(gateway, 200, "/generate", {"text": "hi"})
-                    if answer.headers["X-Weight-Version"] == str(version):
+                    if answer.headers.get("X-Weight-Version") == str(version):
                         return
 
         publish(next(steps))
         switch(head, CURRENT)
         _, folder = leave_behind()
-        pull = [*released_command(THIRD), "pull", "--stream", "qwen", "--out", root / "pulled", "--home", head.home]
+        pull = [*released_command(THIRD), "pull", "--stream", "qwen", "--out", root / "pulled", "--socket", socket]
         await asyncio.to_thread(subprocess.run, pull, check=True)
         assert tensors(root / "pulled") == tensors(folder)
 
         version, _ = leave_behind()
         engine = await site.enter(ContractSglang())
-        options = ("--home", head.home, "--stream", "qwen", "--engine", "sglang", "--engine-url", engine.url)
+        options = ("--socket", socket, "--stream", "qwen", "--engine", "sglang", "--engine-url", engine.url)
         gateway, _ = site.start(released_command(THIRD), "gateway", *options)
         await served(version)
         version, _ = await asyncio.to_thread(publish, folder := next(steps))
