@@ -90,7 +90,7 @@ FP32 = '--hf-overrides {"head_dtype":"float32","moe_router_dtype":"float32"}'
 ARGUMENTS |= {f"vllm-{name}-fp32-family": FP32 for name in ("deepseek_v3", "vision")}
 ARGUMENTS |= {f"{name}-quantized": "" for name in ("vllm-mixed", "vllm-nvfp4", "sglang-fp8")}
 ARGUMENTS |= dict.fromkeys(("vllm-deep", "sglang-deep", "vllm-deep-59-hiding", "vllm-deep-23-hiding"), "")
-ARGUMENTS |= {"vllm-moe-tp2-deep": "--tensor-parallel-size 2"}
+ARGUMENTS |= {"vllm-moe-tp2-deep": "--tensor-parallel-size 2", "vllm-mla-deep": ""}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
@@ -187,6 +187,9 @@ def write_checkpoints(folder, setup):
         paths = {"final": pytest.importorskip("real_engines.mtp_model").write_mtp_model(folder / "final")}
     elif "vision" in setup:
         paths = {"final": pytest.importorskip("real_engines.vision_model").write_vision_model(folder / "final")}
+    elif setup.endswith("mla-deep"):
+        write_family = pytest.importorskip("real_engines.families").write_family
+        paths = {"final": write_family(folder / "final", "deepseek_v3", num_hidden_layers=60)}
     elif setup.endswith("family"):
         paths = {
             "final": pytest.importorskip("real_engines.families").write_family(folder / "final", setup.split("-")[1])
