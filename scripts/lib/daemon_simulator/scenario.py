@@ -68,6 +68,7 @@ class Scenario:
         return replace(
             usual,
             loses_head=True,
+            ranks=1,
             kind=random.choices(list(Kind), (25, 10, 65))[0],
             hosts=random.choice((1, 1, 2)),
             has_mirror=random.random() < 0.8,
