@@ -66,7 +66,6 @@ class _Memory:
                 self._mapped = map_array(self.fd, self.size_bytes, writable=True)
 
     def save(self, path: Path) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("wb", buffering=0) as file:
             done = 0
             while done < self.size_bytes:
@@ -122,8 +121,17 @@ class HostCopy(Files):
         """Move the files to the disk, and free all memory. After an OSError, nothing is lost."""
         with self.lock:
             self._free_unused()
-            for path, memory in self._files.items():
-                memory.save(path)
+            with contextlib.ExitStack() as on_failure:
+                for path, memory in self._files.items():
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    on_failure.callback(path.write_bytes, b"")  # the daemon needs that disk for the patch
+                    memory.save(path)
+                on_failure.pop_all()
+            self.free()
+
+    def free(self) -> None:
+        """Forget the files, and empty their memory. A daemon that still has their descriptors can read no more."""
+        with self.lock:
             self.is_in_ram = False
             self.discard()
             self._free_unused()

@@ -692,7 +692,11 @@ class Publisher:
 
         def publish() -> PublishResult:
             with kept:
-                result = self._send_staged(staged, request, partial(self._send_copy, checkpoint))
+                try:
+                    result = self._send_staged(staged, request, partial(self._send_copy, checkpoint))
+                except BaseException:  # the daemon may not have noticed yet, and must not read the next step's bytes
+                    copy.free()
+                    raise
             self._sent_layouts = {result.manifest: checkpoint.layout}
             return result
 
@@ -936,10 +940,12 @@ def suits_background(publisher: Publisher) -> bool:
     if collective.has_older_ranks():
         return False
     machines = collective.from_all_ranks(machine := os.uname().nodename)
-    size_bytes = publisher.last.full_bytes * machines.count(machine) // len(machines) if publisher.last else 0
+    size_bytes = publisher.last.full_bytes if publisher.last else 0
+    if not (is_whole := bool(publisher._sent_layouts)):  # noqa: SLF001 -- one rank copies all of an unsharded model
+        size_bytes = size_bytes * machines.count(machine) // len(machines)
     is_plain = getattr(publisher.publish_model, "__func__", None) is Publisher.publish_model  # an override must run
     suits = is_plain and size_bytes > 0 and publisher._may_copy_to_ram() and has_room(size_bytes)  # noqa: SLF001
-    if suits and publisher._sent_layouts:  # noqa: SLF001 -- an unsharded copy needs a place to spill to
+    if suits and is_whole:  # that copy needs a place to spill to
         root = publisher._staging()  # noqa: SLF001
         suits = os.access(root if os.path.isdir(root) else root.parent, os.W_OK | os.X_OK)  # noqa: PTH112 -- never raises
     return all(collective.from_all_ranks(suits))

@@ -15,8 +15,9 @@ import pytest
 from daemon.single import until
 
 from patchswarm import Client, Publisher
-from patchswarm.daemon.client.errors import ConnectionLostError
-from patchswarm.daemon.trainer import host_copy, outage
+from patchswarm.daemon.client.errors import ConnectionLostError, LocalError
+from patchswarm.daemon.service.tensors.memory_source import MemorySource
+from patchswarm.daemon.trainer import collective, host_copy, outage
 from patchswarm.daemon.trainer.errors import BadTensorError
 from patchswarm.daemon.trainer.publisher import suits_background
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -70,6 +71,10 @@ def run(head, root, monkeypatch):
     return run
 
 
+def staged_bytes(run):
+    return sum(each.stat().st_size for each in run.publisher._staging().rglob("*") if each.is_file())
+
+
 def pairs(tensors):
     return iter(tensors.items())
 
@@ -78,7 +83,7 @@ async def test_versions_hold_the_weights_of_the_call_and_only_empty_files_are_st
     tensors, memories = state(), []
 
     def look():
-        assert not any(each.stat().st_size for each in run.publisher._staging().rglob("*") if each.is_file())
+        assert staged_bytes(run) == 0
         memories.append(list(run.copy._files.values()))
 
     for arguments in ([tensors], [tensors], [state(400), pairs], [state(20)]):
@@ -112,7 +117,8 @@ async def test_the_copy_leaves_ram_whenever_that_becomes_scarce(run, monkeypatch
 
 
 async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connection(run, monkeypatch):
-    def full(*_):
+    def full(_, path):
+        path.write_bytes(b"a part")
         raise OSError(errno.ENOSPC, "full")
 
     def broken(*_):
@@ -122,6 +128,7 @@ async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connecti
     def faults():
         with pytest.raises(OSError, match="full"):
             run.copy.spill()
+        assert staged_bytes(run) == 0
         shutil.rmtree(run.publisher._staging())
 
     serve = Channel.serve
@@ -142,6 +149,55 @@ async def test_a_daemon_that_takes_no_files_asks_for_blocks_or_reads_staging(run
     assert run.directories == 1
 
 
+@pytest.mark.parametrize("fault", ["a pipe", "too few", "out of order"])
+async def test_a_daemon_that_gets_wrong_descriptors_asks_for_blocks(run, monkeypatch, fault):
+    def misled(channel, request, fill, files):
+        wrong = {"a pipe": [pipe[0]] * len(files), "too few": files[1:], "out of order": files[::-1]}
+        return serve(channel, request, fill, wrong[fault])
+
+    serve, pipe = Channel.serve, os.pipe()
+    monkeypatch.setattr(Channel, "serve", misled)
+    await run.step(state())
+    assert run.blocks > run.directories == 0
+    os.close(pipe[0])
+    with pytest.raises(BrokenPipeError), os.fdopen(pipe[1], "wb", 0) as end:  # the daemon has kept nothing
+        end.write(b"x")
+
+
+async def test_a_daemon_that_reads_on_after_a_failed_publish_never_sees_the_next_step(run, monkeypatch):
+    def fail(_channel, _request, _fill, files):
+        lent.extend(map(os.dup, files))
+        raise MemoryError
+
+    lent = []
+    with monkeypatch.context() as patch:
+        patch.setattr(Channel, "serve", fail)
+        await asyncio.to_thread(run.publisher.publish_async, state())
+        with pytest.raises(MemoryError):
+            await asyncio.to_thread(run.publisher.flush)
+    await run.step(state())
+    assert {os.pread(each, 1, 0) for each in lent} == {b""}
+    for each in lent:
+        os.close(each)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monkeypatch, is_first):
+    def open_and_empty(source):
+        open_lines(source)
+        os.ftruncate(source._passed[1], 4096)
+
+    if not is_first:
+        await run.step(state())
+    open_lines = MemorySource._open_lines
+    with monkeypatch.context() as patch:
+        patch.setattr(MemorySource, "_open_lines", open_and_empty)
+        await asyncio.to_thread(run.publisher.publish_async, state())
+        with pytest.raises(LocalError, match="freed its copy"):
+            await asyncio.to_thread(run.publisher.flush)
+    await run.step(state())
+
+
 async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(run):
     with pytest.raises(BadTensorError, match="comes twice"):
         await asyncio.to_thread(run.publisher.publish_async, [("a", np.ones(99_000))] * 2)
@@ -154,6 +210,14 @@ async def test_hooks_keep_blocking_where_a_copy_could_not_spill(run, root):
     assert suits_background(run.publisher)
     run.publisher._root = root / "not mounted here/.staging"
     assert not suits_background(run.publisher)
+
+
+async def test_an_unsharded_model_needs_all_its_room_on_one_machine(run, monkeypatch):
+    await asyncio.to_thread(run.publisher.publish, state())
+    monkeypatch.setattr(collective, "from_all_ranks", lambda own: [own, "another machine"])
+    for copies in (4, 5):
+        run.free_bytes = (1 << 30) + copies * run.publisher.last.full_bytes
+        assert suits_background(run.publisher) == (copies == 5)
 
 
 async def test_a_dropped_publisher_frees_its_copy(run):
