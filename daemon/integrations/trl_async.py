@@ -19,11 +19,12 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
+from transformers import TrainerCallback
 from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
-from ..trainer.publisher import declarer_of, metrics_of, patience_of, suits_background
+from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of, suits_background
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced
@@ -146,6 +147,18 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
         return await super()._score_group(group)
 
 
+class _Flush(TrainerCallback):
+    """Runs first, so that other callbacks find the version of a saved or final step, as after a blocking publish."""
+
+    def __init__(self, publisher: Publisher) -> None:
+        self._publisher = publisher
+
+    def on_save(self, *_: Any, **__: Any) -> None:
+        self._publisher.flush()
+
+    on_train_end = on_save
+
+
 class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
     """An AsyncGRPOTrainer that publishes its weights and generates on the fleet at `args.vllm_server_base_url`.
 
@@ -202,6 +215,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._rollout_loop_kwargs: dict[str, Any] = {**self._rollout_loop_kwargs, "fleet": self._fleet}
         with replaced(upstream, "WeightTransferClient", lambda **_: None):  # its constructor requires vLLM
             super().__init__(model, reward_funcs, args, *more, **kwargs)
+        if self._chooses_mode:
+            self.callback_handler.callbacks.insert(0, _Flush(self.publisher))
 
     def log(self, *args: Any, **kwargs: Any) -> None:
         """Log as TRL does, with the lag of the samples that it has taken since the last call."""

@@ -366,8 +366,12 @@ def test_async_steps_are_published_in_the_background_if_that_helps_and_fits(
     trainer = async_trainer(model, tmp_path, None, max_lag=lag)
     assert [sync(trainer, step) for step in (0, 1)] == [(1, 1), (2, 2)]
     assert (trainer._publish._pending is None) == blocks
+    for step, event in enumerate(("on_save", "on_train_end"), 2):  # before any other callback gets the event
+        sync(trainer, step)
+        getattr(trainer.callback_handler.callbacks[0], event)(trainer.args, trainer.state, trainer.control)
+        assert (trainer.publisher._pending, trainer.publisher.last.label) == (None, f"step {step}")
     trainer._check_published()
-    assert head.labels() == ["step 0", "step 1"]
+    assert head.labels() == [f"step {step}" for step in range(4)]
 
 
 @pytest.mark.parametrize("choice", [None, True])
