@@ -32,7 +32,7 @@ THREAD_CHANGES: Final = 1 << 19
 _INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
 _CHECKED: Final = 1 << 20
 _COMPILED_CHANGES: Final = 1 << 24
-"""A relative delta of this size is checked by a kernel. Its reader needs numba anyway, to take the steps."""
+"""A relative delta of this size is checked by a kernel, since `apply_delta` and the engines load numba anyway."""
 _KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
 
 T = TypeVar("T")
@@ -324,8 +324,10 @@ def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64
 
 def _rise_compiled(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64]) -> NDArray[np.bool_]:
     """Do the same for int32, in one pass."""
-    from ...protocol.codec.decode.stepping import count_falls  # brings numba
-
+    try:
+        from ...protocol.codec.decode.stepping import count_falls  # brings numba
+    except ImportError:  # a reader that takes the steps itself needs only NumPy
+        return _rise(numbers, first, end)
     totals, falls = (end - first).cumsum(), np.empty_like(first)
     threads = reader_threads(int(totals[-1]))
     bounds = [*totals.searchsorted(totals[-1] * np.arange(threads) // threads), first.size]

@@ -1,6 +1,7 @@
 """Chunks become a relative delta without their old values, and a malformed one does no harm."""
 
 import contextlib
+import sys
 from dataclasses import replace
 
 import msgspec
@@ -166,8 +167,10 @@ def test_a_damaged_mapped_delta_is_refused_or_stays_within_its_tensors(tmp_path)
     assert refused > raw.size
 
 
-@pytest.mark.parametrize("compiled_from", [0, 1 << 24])
-def test_an_index_that_does_not_rise_is_found_at_any_place(tmp_path, monkeypatch, compiled_from):
+@pytest.mark.parametrize(("compiled_from", "has_numba"), [(0, True), (0, False), (1 << 24, True)])
+def test_an_index_that_does_not_rise_is_found_at_any_place(tmp_path, monkeypatch, compiled_from, has_numba):
+    if not has_numba:
+        monkeypatch.setitem(sys.modules, "patchswarm.protocol.codec.decode.stepping", None)
     monkeypatch.setattr(reader, "_COMPILED_CHANGES", compiled_from)
     monkeypatch.setattr(reader, "reader_threads", lambda _: 3)
     counts = [1, 64, 65, 130, 2]
