@@ -43,6 +43,9 @@ _AHEAD: Final = 32
 _AWAITED_SHARE: Final = 0.5
 """A new host puts off its first build for steps of at most this share of the model."""
 
+_AWAITED_TICKS: Final = 30
+"""It stops waiting when no chunk of them has arrived for so many seconds. An offer may be stale, or a lie."""
+
 _FIRST_STEP_SHARE: Final = 1 / 64
 """The assumed size of an incremental patch relative to its version, until the stream has had one."""
 
@@ -73,6 +76,8 @@ class FollowedStream:
     passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
     stored: int = 0  # how many patches at the start of the chain were complete at the last plan
     first_build: bytes = b""  # the latest version when a new host could first have built an earlier one
+    awaited_bytes: float = math.inf  # the fewest bytes that were missing of the steps to `first_build`
+    awaited_tick: int = 0  # when that number last fell
 
 
 class ChainPlanner:
@@ -117,7 +122,7 @@ class ChainPlanner:
         following = self.following.setdefault(stream, FollowedStream(stream))
         following.is_cramped &= held == following.held
         if held != following.held:
-            following.first_build = b""
+            following.first_build, following.awaited_bytes = b"", math.inf
         following.held = held
         following.metadata_first = metadata_first
         self.plan(stream)
@@ -250,12 +255,16 @@ class ChainPlanner:
         return route
 
     def _aim_before_gap(self, following: FollowedStream) -> None:
-        """Build the stored part of the chain if nobody offers its next patch, as when the head node died mid-upload."""
+        """Build the stored part of the chain if nobody offers its next patch, as when the head node died mid-upload.
+
+        A new host that has put off its build also aims there, so that it can build as soon as it stops waiting.
+        """
+        is_put_off = following.first_build and following.announced is None
         route = following.route or ()
         stored = following.stored
         if (
             0 < stored < len(route)
-            and self._bytes_left(route[stored]) >= _UNOBTAINABLE
+            and (is_put_off or self._bytes_left(route[stored]) >= _UNOBTAINABLE)
             and self._is_ahead(route[stored - 1].target, following.held)
         ):
             following.aim = route[stored - 1].target
@@ -358,7 +367,10 @@ class ChainPlanner:
         if manifest is None:
             return False
         rest = tuple(patch for patch in route[stored:] if patch.order <= (manifest.epoch, manifest.version))
-        return bool(rest) and self._bytes_left_of(rest) <= _AWAITED_SHARE * manifest.size
+        if (left := self._bytes_left_of(rest)) < following.awaited_bytes:
+            following.awaited_bytes, following.awaited_tick = left, self._ticks
+        is_arriving = self._ticks - following.awaited_tick < _AWAITED_TICKS
+        return bool(rest) and is_arriving and left <= _AWAITED_SHARE * manifest.size
 
     def _count_stored(self, route: tuple[Transition, ...], count: int) -> int:
         """Return how many patches at the start of a chain are complete, given that `count` are."""

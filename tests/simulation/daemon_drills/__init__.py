@@ -1,6 +1,6 @@
 """Scripted stories take whole daemons into states that seeds rarely reach. test_daemon_drills.py runs them."""
 
-from . import cluster, commits, damage, failover, leaving, mirror, one_machine, publishing, readers, trainers
+from . import cluster, commits, damage, failover, joining, leaving, mirror, one_machine, publishing, readers, trainers
 from .stage import DRILLS
 
 __all__ = [
@@ -9,6 +9,7 @@ __all__ = [
     "commits",
     "damage",
     "failover",
+    "joining",
     "leaving",
     "mirror",
     "one_machine",
