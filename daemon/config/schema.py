@@ -147,7 +147,7 @@ class Storage(Section, frozen=True):
         Size,
         _doc(
             "Memory limit for chunks and patches in flight. Unless this key is set, each of a stream's two relative "
-            "deltas may take up to 1/16 of the model's size."
+            "deltas may take up to 1/16 of the model's size, and rebuilds up to a quarter of the free memory."
         ),
     ] = _UNSET_MEMORY
     retain_versions: Annotated[
@@ -218,7 +218,7 @@ class Storage(Section, frozen=True):
 
     @property
     def limits_memory(self) -> bool:
-        """Whether `memory_limit` is set, so that it also holds for a large model's deltas."""
+        """Whether `memory_limit` is set, so that it also holds for a large model's deltas and write buffers."""
         return self.memory_limit is not _UNSET_MEMORY
 
     @property

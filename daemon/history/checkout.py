@@ -155,6 +155,7 @@ class CheckoutBuilder:
             slots = StreamSlots(scratch / "slot", wanted.stream, catalog, count=1, threads=threads, space=self._space)
             slots.open()
             builder = VersionBuilder(slots, self._context.store, threads=threads, verify_first=False)
+            builder.buffers = self._context.buffers
             slot = builder.copy(base, manifest) if base and not chain else builder.rebuild(chain, manifest, base)
             for file in slot.layout.files:
                 (files / file.path).parent.mkdir(parents=True, exist_ok=True)

@@ -36,6 +36,7 @@ from ...storage.ram_folder import free_orphans
 from ...storage.recovery import open_catalog
 from ...storage.slots.disk.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ...storage.slots.manager import StreamSlots
+from ...storage.slots.write_buffer import BufferBudget
 from ...storage.space import Space
 from ..api.auth import Right
 from ..api.server import LocalConfig, serve_local
@@ -196,7 +197,14 @@ class Node:
             served = filter(config.streams.follows, served_streams.load(chunks.parent))
             self.driver.swarm.set_follow(tuple(served), time.monotonic())
         context = PublishContext(
-            self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads, lambda: self.config
+            self.driver,
+            store,
+            catalog,
+            CodecOptions(),
+            config.storage.memory_limit,
+            self._threads,
+            lambda: self.config,
+            buffers=BufferBudget(config.storage.memory_limit // 2 if config.storage.limits_memory else None),
         )
         self._context = context
         self._key = identity.publisher_key
@@ -422,6 +430,7 @@ class Node:
             threads=self._threads,
         )
         made.steps.memory_bytes, made.steps.grows_with_model = storage.memory_limit, not storage.limits_memory
+        made.builder.buffers = self._context.buffers
         made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)

@@ -17,6 +17,7 @@ from ...protocol.wire.serialization import pack, unpack_as
 from ...protocol.wire.signatures import Signable, object_digest, sign
 from ...storage.catalog.database import Catalog, Mark
 from ...storage.chunk_store import ChunkStore
+from ...storage.slots.write_buffer import BufferBudget
 from ..config.schema import Config, Stream
 from ..net.driver import SwarmDriver
 from ..net.link_rate import link_rate
@@ -41,6 +42,7 @@ class PublishContext:
     config: Callable[[], Config] = Config
     """Returns the configuration in force."""
     ram: RamTenants = field(default_factory=RamTenants)
+    buffers: BufferBudget = field(default_factory=BufferBudget)
 
     def codec_for(self, stream: str, model_bytes: int, patch_share: float) -> CodecOptions:
         """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""

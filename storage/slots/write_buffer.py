@@ -7,7 +7,9 @@ that takes its patches here reaches the disk once, however long they take.
 from __future__ import annotations
 
 import mmap
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import numpy as np
@@ -16,6 +18,7 @@ from numpy.typing import NDArray
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import BLOCK_BYTES
 from ..block_table import block_table
+from ..cgroup import free_memory_bytes
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..files import Files
 from ..memory_map import prefault
@@ -26,6 +29,37 @@ _NO_RESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000)  # mmap(2); Python n
 
 _UNIT_BYTES: Final = 32 << 10
 """Unchanged ranges of this size are not written."""
+
+_FREE_MEMORY_SHARE: Final = 4
+_LEAST_SHARE: Final = 4
+
+
+class BufferBudget:
+    """Keeps all write buffers of a daemon within a quarter of the free memory, and any `limit_bytes`. Thread-safe."""
+
+    def __init__(self, limit_bytes: int | None = None) -> None:
+        self._limit_bytes = limit_bytes
+        self._lent_bytes = 0
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def borrow(self, wanted_bytes: int) -> Iterator[int]:
+        """Yield a buffer's size, without waiting. It is 0 if less than a quarter of `wanted_bytes` is left.
+
+        Smaller windows would leave most threads idle, and read each chunk many times.
+        """
+        total_bytes = (free_memory_bytes() or 0) // _FREE_MEMORY_SHARE
+        if self._limit_bytes is not None:
+            total_bytes = min(total_bytes, self._limit_bytes)
+        with self._lock:
+            left_bytes = total_bytes - self._lent_bytes
+            size_bytes = min(wanted_bytes, left_bytes) if _LEAST_SHARE * left_bytes >= wanted_bytes else 0
+            self._lent_bytes += size_bytes
+        try:
+            yield size_bytes
+        finally:
+            with self._lock:
+                self._lent_bytes -= size_bytes
 
 
 class WriteBuffer(MappedFiles):
@@ -47,11 +81,14 @@ class WriteBuffer(MappedFiles):
         if limit_bytes:
             # Each block has its own addresses, and only the held ones take memory. Strict overcommit may refuse that.
             with suppress(OSError):
-                self._memory = mmap.mmap(-1, len(self._blocks) * BLOCK_BYTES, mmap.MAP_PRIVATE | _NO_RESERVE)
-                self._data: Bytes = np.frombuffer(self._memory, np.uint8)
+                self._memory = mmap.mmap(-1, (len(self._blocks) + 1) * BLOCK_BYTES, mmap.MAP_PRIVATE | _NO_RESERVE)
+                # A huge page across two blocks would stay partly in memory after a flush.
+                self._start = -address_of(np.frombuffer(self._memory, np.uint8)) % BLOCK_BYTES
+                self._data: Bytes = np.frombuffer(self._memory, np.uint8, offset=self._start)
                 self._most_blocks = limit_bytes // BLOCK_BYTES
                 self._memory.madvise(mmap.MADV_DONTDUMP)
-                self._memory.madvise(mmap.MADV_HUGEPAGE)
+                # With larger pages, a huge page has 32 MiB or more.
+                self._memory.madvise(mmap.MADV_HUGEPAGE if mmap.PAGESIZE == 4096 else mmap.MADV_NOHUGEPAGE)
 
     def writable(self, file: int) -> Bytes:
         """Return a whole file for writing. The result is valid until the next `hold`."""
@@ -99,7 +136,7 @@ class WriteBuffer(MappedFiles):
             for start, end in _changed(old, new).tolist():
                 target[start:end] = new[start:end]
         self._blank[block] = False
-        self._memory.madvise(mmap.MADV_DONTNEED, block * BLOCK_BYTES, BLOCK_BYTES)
+        self._memory.madvise(mmap.MADV_DONTNEED, self._start + block * BLOCK_BYTES, BLOCK_BYTES)
 
 
 def _changed(old: Bytes, new: Bytes) -> NDArray[np.intp]:

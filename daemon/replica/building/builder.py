@@ -42,12 +42,13 @@ from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes, budget_b
 from ....storage.slots.disk.relayout import plan
 from ....storage.slots.doubts import ANYWHERE, IN_WEIGHTS, Damage
 from ....storage.slots.manager import Slot, StreamSlots
+from ....storage.slots.write_buffer import BufferBudget
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
 from .fault_check import find_damage
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
-from .single_pass import Pass, SinglePass, window_bytes
+from .single_pass import Pass, SinglePass, wanted_buffer_bytes, window_bytes
 
 AT_A_TIME: Final = 4
 """Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""
@@ -181,6 +182,8 @@ class VersionBuilder:
         self.early.hashes = self._hashes
         self.window_bytes = window_bytes(threads)
         """A chain is applied to this much of a larger model at a time."""
+        self.buffers = BufferBudget()
+        """A daemon gives all of its builders the same one."""
         self.hash_every_s = math.inf
         """If the slots hash on read, each of them is also hashed before a commit once in this time."""
         self._hashed_s = time.monotonic()
@@ -325,8 +328,7 @@ class VersionBuilder:
                 last, is_hashed = each.patches[-1], hashing and each is passes[-1]
                 writer.hash_with(self._hash_for(last))
                 if len(each.patches) > 1 or origin is not None:
-                    single = SinglePass(writer, self._store, each, self.window_bytes, self._threads, origin)
-                    single.run(partial(setattr, self, "applying"), hashing=is_hashed)
+                    self._apply_in_windows(each, writer, origin, hashing=is_hashed)
                 else:
                     if not applied:
                         writer.advance(read_layout(self._store, last))
@@ -337,6 +339,12 @@ class VersionBuilder:
             writer.abort()
             raise
         return writer
+
+    def _apply_in_windows(self, chain: Pass, writer: SlotWriter, origin: ByteSource | None, *, hashing: bool) -> None:
+        wanted_bytes = wanted_buffer_bytes(self.window_bytes, chain.lineage.layouts[-1])
+        with self.buffers.borrow(0 if Files().is_in_memory(writer.directory) else wanted_bytes) as buffer_bytes:
+            single = SinglePass(writer, self._store, chain, self.window_bytes, self._threads, origin, buffer_bytes)
+            single.run(partial(setattr, self, "applying"), hashing=hashing)
 
     def _is_logged(self, route: Sequence[Transition]) -> bool:
         """Whether a chain's changes are logged. A host that rebuilds on demand does not try if they cannot fit."""

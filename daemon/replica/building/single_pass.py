@@ -23,9 +23,8 @@ from ....protocol.codec.decode.chunk_index import END, EVENTS, FIRST, START, TYP
 from ....protocol.codec.format.record import SPARSE
 from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import BaseMismatchError
-from ....protocol.wire.layout import BLOCK_BYTES
+from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ....protocol.wire.manifest import Transition
-from ....storage.cgroup import free_memory_bytes
 from ....storage.chunk_store import ChunkStore
 from ....storage.files import Files
 from ....storage.memory_map import prefault
@@ -43,7 +42,6 @@ from .patch_reader import Chunk, chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
-_FREE_MEMORY_SHARE: Final = 4
 _MIN_BUFFER_BYTES: Final = 128 << 20
 
 _Copy = tuple[int, int, int, int, int]
@@ -54,9 +52,9 @@ def window_bytes(threads: int) -> int:
     return min(threads * _THREAD_BYTES, Files().memory_bytes() // _MEMORY_SHARE)
 
 
-def _buffer_bytes(window_bytes: int) -> int:
-    """Return the limit of a write buffer. Half of it is for blocks that await the records of a later window."""
-    return max(min(2 * window_bytes, (free_memory_bytes() or 0) // _FREE_MEMORY_SHARE), _MIN_BUFFER_BYTES)
+def wanted_buffer_bytes(window_bytes: int, layout: Layout) -> int:
+    """Return the best size of a write buffer. Half of it is for blocks that await the records of a later window."""
+    return min(max(2 * window_bytes, _MIN_BUFFER_BYTES), first_blocks(layout)[-1] * BLOCK_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +87,7 @@ class Pass:
 
 
 class SinglePass:
-    """Applies a pass in windows of about `window_bytes`. Raises NoSpaceError.
+    """Applies a pass in windows of about `window_bytes`, which shrink to fit any `buffer_bytes`. Raises NoSpaceError.
 
     The writer holds the version before the patches, unless `origin` does. Its files are then blank and have the last
     layout, and each window is copied when it has its turn.
@@ -103,6 +101,7 @@ class SinglePass:
         window_bytes: int,
         threads: int,
         origin: ByteSource | None = None,
+        buffer_bytes: int = 0,
     ) -> None:
         self._writer = writer
         self._store = store
@@ -111,10 +110,10 @@ class SinglePass:
         self._origin = origin
         dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
         writer.advance(self._layouts[-1])
-        limit_bytes = 0 if Files().is_in_memory(writer.directory) else _buffer_bytes(window_bytes)
-        window_bytes = min(window_bytes, limit_bytes // 2) or window_bytes
+        if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
+            window_bytes = min(window_bytes, buffer_bytes // 2)
         is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
-        self._buffer = WriteBuffer(writer.mapped, limit_bytes, threads, is_blank=is_blank)
+        self._buffer = WriteBuffer(writer.mapped, buffer_bytes, threads, is_blank=is_blank)
         self._memories = [Renumbered(self._buffer, ids, dropped) for ids in chain.lineage.ids[1:]]
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
         # By block: the last window that writes to it, as far as the patches have been planned. Each dropped region

@@ -13,6 +13,7 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.checkpoint.base import BaseSource
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.slots.write_buffer import WriteBuffer
 from patchswarm.storage.slots.writer import SlotWriter
 
 from .test_on_demand import STREAM, Pair
@@ -86,11 +87,21 @@ async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
         base.close()
 
 
+@pytest.mark.extended_after(1)
+@pytest.mark.parametrize("blocks", [3, 0])
+async def test_the_buffer_stays_within_half_of_the_memory_limit(pair, monkeypatch, blocks):
+    sizes, start = [], WriteBuffer.__init__
+    monkeypatch.setattr(WriteBuffer, "__init__", lambda *given, **rest: sizes.append(given[2]) or start(*given, **rest))
+    async with member_of(pair.head, pair.root, memory_limit=2 * max(blocks, 1) * BLOCK_BYTES) as host:
+        assert files_of((await host.committed(STREAM, LATEST)).path) == pair.truth[LATEST]
+    assert set(sizes) == {blocks * BLOCK_BYTES}
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("blocks", [1, 2, 32])
 @pytest.mark.parametrize("fault", ["full disk", "bad chunk"])
 async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(pair, monkeypatch, fault, blocks):
-    monkeypatch.setattr(single_pass, "_buffer_bytes", lambda _: blocks * BLOCK_BYTES)
+    monkeypatch.setattr(builder, "wanted_buffer_bytes", lambda *_: blocks * BLOCK_BYTES)
     apply, passes = SinglePass._apply, []
 
     def failing(self, number, piece):

@@ -11,7 +11,8 @@ from patchswarm.protocol.wire.layout import BLOCK_BYTES, File, Layout, Region, R
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.errors import SlotDamagedError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.write_buffer import WriteBuffer
+from patchswarm.storage.slots import write_buffer
+from patchswarm.storage.slots.write_buffer import BufferBudget, WriteBuffer
 
 SIZES = (2 * BLOCK_BYTES + 40_001, 0, 7)
 ALL = np.arange(4)
@@ -39,6 +40,19 @@ def test_any_order_of_changes_reaches_the_files(files, limit, is_blank):
             expected[file][at] += 1
     buffer.flush(ALL)
     assert all(np.array_equal(files.writable(file), data) for file, data in enumerate(expected))
+
+
+@pytest.mark.parametrize(
+    ("limit", "free", "sizes"),
+    [(150, 4000, [100, 50, 0]), (None, 600, [100, 50, 0]), (4000, 96, [0, 0, 0]), (None, None, [0, 0, 0])],
+)
+def test_buffers_share_one_budget_and_return_it_after_a_failure(monkeypatch, limit, free, sizes):
+    monkeypatch.setattr(write_buffer, "free_memory_bytes", lambda: free)
+    budget = BufferBudget(limit)
+    with pytest.raises(SlotDamagedError), budget.borrow(100):
+        raise SlotDamagedError("a file is missing")
+    with budget.borrow(100) as first, budget.borrow(100) as second, budget.borrow(100) as third:
+        assert [first, second, third] == sizes
 
 
 def test_unchanged_blocks_are_not_written(files):
