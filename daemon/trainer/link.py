@@ -71,10 +71,11 @@ class Link:
         """Close the connections."""
         self._group = None
 
-    def send(self, data: bytes, rank: int, deadline: float) -> None:
-        """Send the result of `pickling.dumps`. Raises RuntimeError if the rank is dead or late."""
+    def send(self, data: bytes | memoryview, rank: int, deadline: float) -> None:
+        """Send what `pickling` has made. Raises RuntimeError if the rank is dead or late."""
         for part in (len(data).to_bytes(8, "little"), data):
-            _wait(self._start(self._group.send, bytearray(part), rank, _OBJECTS), deadline)
+            writable = bytearray(part) if isinstance(part, bytes) else part  # torch warns of other buffers
+            _wait(self._start(self._group.send, writable, rank, _OBJECTS), deadline)
 
     def receive(self, rank: int, deadline: float) -> Any:
         """Return a rank's next object. Raises RuntimeError if the rank is dead or late."""
@@ -84,12 +85,16 @@ class Link:
         return loads(data)
 
     def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], deadline: float) -> list[int]:
-        """Send and fill buffers, by rank, all at once. Return the ranks that are dead or late."""
+        """Send and fill buffers, by rank, all at once. Return the ranks that are dead or late.
+
+        An entry may be a list of buffers. The other rank must then list buffers of the same sizes.
+        """
         requests, lost = [], []
         for operation, buffers in ((self._group.recv, receives), (self._group.send, sends)):
             for rank, buffer in buffers.items():
                 try:
-                    requests.append((rank, self._start(operation, buffer, rank, _TENSORS)))
+                    for each in buffer if isinstance(buffer, list) else [buffer]:
+                        requests.append((rank, self._start(operation, each, rank, _TENSORS)))  # noqa: PERF401
                 except RuntimeError:
                     lost.append(rank)
         for rank, request in requests:

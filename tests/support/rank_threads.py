@@ -34,6 +34,10 @@ def bytes_of(export):
     return {name: b"".join(map(bytes, Reader().pieces(name, each, export.cast))) for name, each in export.tensors()}
 
 
+def transfers(entries):
+    return [(peer, each) for peer, own in entries.items() for each in (own if isinstance(own, list) else [own])]
+
+
 class Job:
     def __init__(self, exports, nodes=None, gatherer=None):
         self.nodes, self.gatherer = nodes or range(len(exports)), gatherer
@@ -70,15 +74,15 @@ class Job:
             return wait
 
         def over_gloo(sends, receives, _deadline):
-            for peer, message in sends.items():
+            for peer, message in transfers(sends):
                 self.gloo_bytes[rank] += len(message)
                 self._queues[rank, peer].put(message.copy())
-            for peer, message in receives.items():
+            for peer, message in transfers(receives):
                 message[:] = self._queues[peer, rank].get(timeout=60)
             return []
 
         def counted(sends, receives):
-            for peer, message in sends.items():
+            for peer, message in transfers(sends):
                 self.sent[rank, peer] += len(message)
                 self.largest = max(self.largest, len(message))
             swap(sends, receives)
@@ -135,6 +139,7 @@ def small_slabs(monkeypatch):
     monkeypatch.setattr(schedule, "_SLAB_BYTES", (64, 512))
     monkeypatch.setattr(blocks, "_CACHE_ELEMENTS", 100)
     monkeypatch.setattr(schedule, "ROUND_BYTES", 1024)
+    monkeypatch.setattr(f"{Exchange.__module__}._APART_BYTES", 100)
 
 
 def dtensor(whole, rank, dim):

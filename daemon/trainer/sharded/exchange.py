@@ -42,6 +42,8 @@ _SAMPLE_ELEMENTS: Final = 16
 _PEAKS: Final = Spec("F32", (), 4, 4)
 _STATUS_BYTES: Final = 8
 """The size of the status that begins each message. A nonzero status means that the sender failed: ignore the rest."""
+_APART_BYTES: Final = 1024 * 1024
+"""A value of this size goes to another node in a transfer of its own, so it need not be copied into the message."""
 
 
 class Buffer:
@@ -377,20 +379,32 @@ class Exchange:
         """
         if not sends and not receives:
             return {}
-        size = sum(map(_message_bytes, sends.values()))
-        shared = self._group.outbox(self._schedule.neighbours & {*sends, *receives}, size)
+        size, peers = sum(map(_message_bytes, sends.values())), {*sends, *receives}
+        shared = self._group.outbox(peers & self._schedule.neighbours, size)
         outgoing = _messages(self._outbox.take(size) if shared is None else shared, sends)
         incoming = _messages(self._inbox.take(sum(map(_message_bytes, receives.values()))), receives)
-        outs = (out for rank, sizes in sends.items() for out in _values_in(outgoing[rank], sizes))
+        outs = {rank: _values_in(outgoing[rank], sizes) for rank, sizes in sends.items()}
+        remote = peers - self._schedule.neighbours if self._group.waits_together else set()  # 0.4.0 needs one transfer
         if self._failure is None and sends:
             with self._noting_failure(), self._reader.batch():
-                for value, out in zip(values, outs, strict=True):
-                    _read(self._reader, *value, out)
+                places = ((rank, at) for rank, own in outs.items() for at in range(len(own)))
+                for (name, value, spec), (rank, at) in zip(values, places, strict=True):
+                    is_apart = rank in remote and sends[rank][at] >= _APART_BYTES
+                    if is_apart and (data := _host_bytes(value, spec)) is not None:
+                        outs[rank][at] = data
+                    else:
+                        _read(self._reader, name, value, spec, outs[rank][at])
                 self._reader.flush()
         for message in outgoing.values():
             message[:_STATUS_BYTES] = self._failure is not None
+        sending = {rank: _transfers(each, outs[rank]) if rank in remote else each for rank, each in outgoing.items()}
+        arriving = {
+            rank: _transfers(each, _values_in(each, receives[rank])) if rank in remote else each
+            for rank, each in incoming.items()
+        }
         with self._noting_failure():
-            self._group.swap(outgoing, incoming)
+            self._group.swap(sending, arriving)
+            incoming |= {rank: each for rank, each in arriving.items() if not isinstance(each, list)}
             if failed := [rank for rank, message in incoming.items() if message[0]]:
                 raise PeerFailedError(f"nothing was published: rank {failed[0]} failed while exchanging shards")
         return {rank: _values_in(incoming[rank], sizes) for rank, sizes in receives.items()}
@@ -428,6 +442,19 @@ def _messages(memory: _Bytes, sizes: Mapping[int, Sequence[int]]) -> dict[int, _
 def _values_in(message: _Bytes, sizes: Sequence[int]) -> list[_Bytes]:
     starts = accumulate(map(padded, sizes), initial=_STATUS_BYTES)
     return [message[start : start + size] for start, size in zip(starts, sizes, strict=False)]
+
+
+def _transfers(message: _Bytes, values: Sequence[_Bytes]) -> _Bytes | list[_Bytes]:
+    """Cut a message around its large values, if it has any. Those are taken from `values`, and may lie elsewhere."""
+    pieces: list[_Bytes] = []
+    done, start = 0, _STATUS_BYTES
+    for value in values:
+        end = start + padded(len(value))
+        if len(value) >= _APART_BYTES:
+            pieces += message[done:start], value
+            done = end
+        start = end
+    return list(filter(len, [*pieces, message[done:]])) if pieces else message
 
 
 def _join(whole: Box, parts: Mapping[Box, NDArray[Any]], width_bytes: int, offset: int, out: memoryview) -> None:

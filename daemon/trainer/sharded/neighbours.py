@@ -100,10 +100,12 @@ class Neighbours:
     def __init__(self, link: Link) -> None:
         self._link = link
         self._descriptor = -1
-        """The outbox's file. Without one, `_Line.offer` fails."""
+        """The outbox's file. Without one, no neighbour connects, and the ranks use gloo."""
         self._outbox: _Bytes | None = None
         self._lines: dict[int, _Line] = {}
         self._met: set[int] = set()
+        self._near: set[int] = set()
+        """This round's connected neighbours. A new plan may have put an earlier one on another node."""
         self._readers: list[int] = []
         """The ranks that may still be reading this one's outbox."""
         self._reading: list[int] = []
@@ -111,23 +113,28 @@ class Neighbours:
 
     def outbox(self, ranks: Iterable[int], size: int, deadline: float) -> _Bytes | None:
         """Return shared memory for a round's messages, if there is enough. `ranks` are its peers on this node."""
+        peers = set(ranks)
         if self._outbox is None:
             self._outbox = self._new_outbox()
-        if self._link.waits_together and (strangers := set(ranks) - self._met):
+        if self._link.waits_together and (strangers := peers - self._met):
             self._meet(strangers, deadline)
+        self._near = self._lines.keys() & peers
         while self._readers:
             self._receive(self._readers.pop(), deadline)
         return self._outbox[:size] if size <= len(self._outbox) and not self._lost else None
 
     def swap(self, sends: Mapping[int, _Bytes], receives: dict[int, _Bytes], deadline: float) -> list[int]:
-        """Do as `Link.swap`, but replace a neighbour's entry in `receives` by a view that lasts until `release`."""
+        """Do as `Link.swap`, but replace a neighbour's entry in `receives` by a view that lasts until `release`.
+
+        The entries of the ranks that were passed to `outbox` must be single arrays.
+        """
         assert self._outbox is not None
-        for rank in sends.keys() & self._lines.keys():
+        for rank in sends.keys() & self._near:
             offset = sends[rank].ctypes.data - self._outbox.ctypes.data
             if is_shared := 0 <= offset < len(self._outbox):
                 self._readers.append(rank)
             self._lines[rank].send(offset if is_shared else _OVER_GLOO)
-        for rank in receives.keys() & self._lines.keys():
+        for rank in receives.keys() & self._near:
             if (offset := self._receive(rank, deadline)) >= 0:
                 receives[rank] = self._lines[rank].outbox[offset : offset + len(receives[rank])]
                 self._reading.append(rank)

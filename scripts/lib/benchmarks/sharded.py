@@ -51,7 +51,7 @@ RANKS_PER_NODE = {"fsdp2": 1, "megatron": 2}
 MODES = ("blocking", "async", "fp8")
 CASES = ("nodes", "columns")
 COLUMN_JOBS = ((1, 2), (1, 8), (2, 2))
-"""The nodes and all ranks of each job of the case `columns`. Those of one node have a target."""
+"""The nodes and all ranks of each job of the case `columns`."""
 MATRIX = 4096, 8192
 SLIM_PRELOAD = ("torch.distributed.tensor", "patchswarm.daemon.trainer.publisher")
 
@@ -311,8 +311,7 @@ def compare_axes(options: argparse.Namespace) -> tuple[dict[str, Any], list[Targ
         name, (rows, columns) = f"{world} ranks on {count} node(s)", rank_cpu_by_axis(count, world, options)
         print(f"{name}: rows {rows:.3f}, columns {columns:.3f} CPU s per GiB, {columns / rows:.2f}x", flush=True)
         figures[name] = {"rows_cpu_s_per_gib": rows, "columns_cpu_s_per_gib": columns}
-        if count == 1:
-            targets.append(Target(f"{name}: CPU of columns over rows", columns / rows, 2, unit="x"))
+        targets.append(Target(f"{name}: CPU of columns over rows", columns / rows, 2, unit="x"))
     return figures, targets
 
 

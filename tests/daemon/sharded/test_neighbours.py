@@ -1,5 +1,6 @@
 """The ranks of one node read each other's shards from shared memory, and otherwise fail as they do over gloo."""
 
+import contextlib
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -66,6 +67,13 @@ def test_so_they_do_for_a_round_that_outgrows_the_outbox(monkeypatch):
     assert 0 < gloo_share(columns((0, 0))) < 1
 
 
+def test_so_they_do_once_a_plan_puts_them_on_different_nodes():
+    assert gloo_share(job := columns((0, 0))) == 0
+    for rank, exchange in enumerate(job.exchanges):
+        exchange._schedule.neighbours = frozenset({rank})
+    assert gloo_share(job) == 1
+
+
 def test_another_process_that_connects_first_gets_nothing(monkeypatch):
     connect = neighbours._Line.connect
     with socket.socket(socket.AF_UNIX) as other:
@@ -99,8 +107,9 @@ def test_every_bit_pattern_survives_the_join(dtype, monkeypatch):
     assert job.run() == {"w": whole.view(torch.uint8).numpy().tobytes()}
 
 
-def test_the_exchange_after_a_failed_one_is_right():
-    job = columns((0, 0), whole := WHOLE.clone(), "float16")
+@pytest.mark.parametrize("nodes", [(0, 0), (0, 1)])
+def test_the_exchange_after_a_failed_one_is_right(nodes):
+    job = columns(nodes, whole := WHOLE.clone(), "float16")
     whole[0, -1] = 1e6
     assert all(job.attempt())
     whole[0, -1] = 1
@@ -119,6 +128,28 @@ def over_real_gloo(pool, size):
 
     with mock.patch.object(group, "Link", side_effect=list(pool.map(link, range(size)))):
         return [group.RankGroup(60) for _ in range(size)]
+
+
+@pytest.mark.parametrize("has_released_rank", [False, True])
+def test_large_parts_go_to_another_node_from_the_trainers_own_memory(has_released_rank, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(schedule, "ROUND_BYTES", 4096)
+    monkeypatch.setattr(schedule, "_SLAB_BYTES", (560, 560))
+    wholes = {"a": WHOLE[:61], "small": WHOLE[:2] * 2, "b": WHOLE[:33] * 3}
+    states = [
+        {name: Shard(each[:, first:end].bfloat16(), each.shape, (0, first)) for name, each in wholes.items()}
+        for first, end in pairwise((0, 10, 20, 30, 40))
+    ]
+    job = Job(list(map(export_of, states)), (0, 0, 1, 1))
+    job._turn = contextlib.nullcontext()
+    with ThreadPoolExecutor(4) as pool:
+        for exchange, own in zip(job.exchanges, over_real_gloo(pool, 4), strict=True):
+            exchange._group, own._link.waits_together = own, not has_released_rank
+    with mock.patch.object(Link, "_start", autospec=True, side_effect=Link._start) as start:
+        assert job.run() == bytes_of(export_of(wholes))
+    live = [each.local.view(torch.uint8).numpy() for state in states for each in state.values()]
+    is_direct = any(np.shares_memory(call.args[2], each) for call in start.call_args_list for each in live)
+    assert is_direct != has_released_rank
 
 
 @pytest.mark.parametrize("is_reading", [False, True])
