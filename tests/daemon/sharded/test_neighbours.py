@@ -68,7 +68,8 @@ def test_so_they_do_for_a_round_that_outgrows_the_outbox(monkeypatch):
 
 
 def test_so_they_do_once_a_plan_puts_them_on_different_nodes():
-    assert gloo_share(job := columns((0, 0))) == 0
+    job = columns((0, 0))
+    assert gloo_share(job) == 0
     for rank, exchange in enumerate(job.exchanges):
         exchange._schedule.neighbours = frozenset({rank})
     assert gloo_share(job) == 1
