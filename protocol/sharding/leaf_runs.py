@@ -39,21 +39,32 @@ def hash_each_run(runs: Any, values: Any, sums: Any, pair: Any, out: int) -> int
 
     The checksum `pair` advances with the runs.
     """
-    most, end = len(values), out
+    end = out
     for run in range(len(runs)):
-        leaf, address, left = runs[run, 0], runs[run, 1], runs[run, 2]
-        while left:
-            size, block = min(left, (most - leaf % most) * LEAF_BYTES), leaf // (2 * most)
-            for at in range(0, size, _TILE_BYTES):
-                tile, first = min(size - at, _TILE_BYTES), leaf % (2 * most) + at // LEAF_BYTES
-                into, old = start_of(values[at // LEAF_BYTES :]), old_address(pair, address + at)
-                blake3_leaves_fetching(address + at, tile, first, np.int64(0), into, old)
-                advance_pair(pair, address + at + tile)
-                add_leaves(address + at, tile, first, 2 * block + 1, sums[2:], sums)
-            count = (size + LEAF_BYTES - 1) // LEAF_BYTES
-            end = _write_subtrees(values, leaf, count, end)
-            leaf, address, left = leaf + count, address + size, left - size
+        _, end = advance_run(runs[run], np.int64(0), runs[run, 2], values, sums, pair, end)
     return end - out
+
+
+@leaf_kernel
+def advance_run(run: Any, done: int, until: int, values: Any, sums: Any, pair: Any, out: int) -> Any:
+    """Hash one run from byte `done` to at least byte `until`, or to its end. Return the next `done` and `out`.
+
+    The first call has 0 for `done`. Between calls, `values` holds the leaves of unfinished subtrees.
+    """
+    most = len(values)
+    while done < min(until, run[2]):
+        leaf, address = run[0] + done // LEAF_BYTES, run[1] + done
+        block, within = divmod(leaf, 2 * most)
+        half = leaf - within % most
+        first, left = max(half, run[0]), min(run[2] - done, (half + most - leaf) * LEAF_BYTES)
+        tile, into = min(left, _TILE_BYTES), start_of(values[leaf - first :])
+        blake3_leaves_fetching(address, tile, within, np.int64(0), into, old_address(pair, address))
+        advance_pair(pair, address + tile)
+        add_leaves(address, tile, within, 2 * block + 1, sums[2:], sums)
+        done += tile
+        if tile == left:
+            out = _write_subtrees(values, first, leaf - first + (tile + LEAF_BYTES - 1) // LEAF_BYTES, out)
+    return done, out
 
 
 @leaf_kernel

@@ -141,7 +141,7 @@ class InPlaceChunk:
         self._table = table = update.table
         self._share = update.share
         extents = min(len(table.extents), update.most_buffers * table.most_extents)
-        self._work = intake.Work.allocate(len(table.keys), extents)
+        self._work = intake.Work.allocate(len(table.keys))
         self._events = Events.allocate(2 * (extents + update.most_buffers * BATCH_BYTES // TILE_BYTES), MOST_EVENTS)
         self._cursor = self._work.cursor
         self._mapped: dict[int, Bytes] = {}  # keeps alive the mappings that the baseline does not

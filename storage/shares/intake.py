@@ -15,15 +15,29 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.decode.batches import first_at_least
-from ...protocol.codec.encode.events import KIND, LEFT, OFFSET, OLD, REGION, SIZE, Events
-from ...protocol.codec.encode.sparse import NEW, PAYLOAD_BYTES, OpenChunk, encode_ranges
+from ...protocol.codec.encode.events import (
+    FOUND,
+    KIND,
+    LEFT,
+    MANY_EVENTS,
+    OFFSET,
+    PIECES,
+    REGION,
+    SCANNED,
+    SIZE,
+    TILE_BYTES,
+    Events,
+    scan_range,
+)
+from ...protocol.codec.encode.sparse import PAYLOAD_BYTES, OpenChunk, write_records
+from ...protocol.codec.format.record import MAX_RECORD_BYTES
 from ...protocol.codec.hashing.checksum_pair import PAIR_WORDS, begin_pair, finish_pair
 from ...protocol.codec.hashing.leaf_sum import SCRATCH_WORDS
 from ...protocol.codec.hashing.xxh3 import xxh3_128
 from ...protocol.codec.kernels.bits import kernel, leaf_kernel
 from ...protocol.codec.kernels.memory import array_at, copy_bytes, start_of
 from ...protocol.sharding.blake3_tree import LEAF_BYTES
-from ...protocol.sharding.leaf_runs import SUBTREE, hash_each_run
+from ...protocol.sharding.leaf_runs import SUBTREE, advance_run
 from ...protocol.sharding.records import BATCH_BYTES
 from ...protocol.wire.layout import BLOCK_BYTES
 from ..c_calls import call, fetch_add
@@ -53,10 +67,10 @@ FIRST_BATCH, BATCHES, BASE, BUFFERS, HANDLE, WAITING = range(6)
 SUBTREES_END, ENOUGH, LEAST_PAYLOAD, MOST, EVERY_RUN, IS_ABANDONED = range(6)
 
 # Entries of `Work.cursor`. The first four are the request, whose NUMBER counts the rank's batches.
-RANK, BUFFER, COUNT, NUMBER, STAGE, HELD, COVERED, APART, _ROWS, _ROW, _ROW_AT, _TOUCHING = range(12)
+RANK, BUFFER, COUNT, NUMBER, STAGE, HELD, COVERED, APART, _EXAMINED = range(9)
 
 # What has been done with the request.
-IDLE, RECEIVED, _ACCEPTED, _EXAMINED, _ENCODED = range(5)
+IDLE, RECEIVED, _ACCEPTED, _MAPPED, _ENCODED = range(5)
 
 # Why `take_runs` returned.
 ENDED, INTERRUPTED, REFUSED, NEEDS_MAPPING, NO_ROOM, LEFT_OVER, RANK_DONE, FULL = range(8)
@@ -93,7 +107,8 @@ class Work(NamedTuple):
     """The HELD batches of the open chunk."""
     apart: NDArray[np.int64]
     """The APART batches of the run, for which the share has no intact bytes."""
-    ranges: NDArray[np.int64]
+    saved: NDArray[np.int64]
+    """What `_copy_ends` has kept of the events."""
     run: NDArray[np.int64]
     values: NDArray[np.uint32]
     leaf_sum: NDArray[np.uint64]
@@ -101,14 +116,14 @@ class Work(NamedTuple):
     pair: NDArray[np.int64]
 
     @classmethod
-    def allocate(cls, batches: int, extents: int) -> Work:
-        """Make room for all batches of a share, and for a run with so many extents."""
+    def allocate(cls, batches: int) -> Work:
+        """Make room for all batches of a share."""
         held, apart = np.empty((2, batches), np.int64)
-        ranges, run = np.empty((extents, NEW + 1), np.int64), np.empty((1, 3), np.int64)
+        saved, run = np.empty(sum(each.size for each in Events.allocate(1, 0)), np.int64), np.empty(3, np.int64)
         values = np.empty((BLOCK_BYTES // LEAF_BYTES // 2, 8), np.uint32)
         leaf_sum, scratch = np.zeros(2 + SCRATCH_WORDS, np.uint64), np.empty(MOST_SUBTREES * _SUBTREE_BYTES, np.uint64)
-        cursor, pair = np.zeros(_TOUCHING + 1, np.int64), np.zeros(PAIR_WORDS, np.int64)
-        return cls(cursor, held, apart, ranges, run, values, leaf_sum, scratch, pair)
+        cursor, pair = np.zeros(_EXAMINED + 1, np.int64), np.zeros(PAIR_WORDS, np.int64)
+        return cls(cursor, held, apart, saved, run, values, leaf_sum, scratch, pair)
 
 
 @leaf_kernel
@@ -140,8 +155,11 @@ def _same_checksum(one: Any, other: Any) -> Any:
 
 
 @leaf_kernel
-def _hash(share: Any, work: Any, number: int, new: int) -> Any:
-    """Zero the padding of a batch at the address `new`, and record its hashes. Return whether its parent is intact."""
+def _scan(share: Any, work: Any, events: Any, number: int, new: int) -> Any:
+    """Record the hashes and the changes of a batch at the address `new`. Return whether its parent is intact.
+
+    The padding is zeroed. Each tile is compared right after it is hashed, while it is in the cache.
+    """
     batch, old, scratch = share.batches[number], share.olds[number], start_of(work.scratch)
     begin_pair(work.pair, new, old if old > 0 else new, batch[BYTES])
     for row in range(batch[FIRST], batch[END]):
@@ -154,34 +172,54 @@ def _hash(share: Any, work: Any, number: int, new: int) -> Any:
         high = low + extent[RUN_BYTES]
         copy_bytes(edges, start, low - start)
         copy_bytes(edges + low - start, high, end - high)
-        work.run[0, 0], work.run[0, 1], work.run[0, 2] = extent[LEAF], low, high - low
-        size = hash_each_run(work.run, work.values, work.leaf_sum, work.pair, scratch)
+        work.run[0], work.run[1], work.run[2] = extent[LEAF], low, high - low
+        done, out = np.int64(0), scratch
+        for at in range(0, extent[SIZE], TILE_BYTES):
+            tile, size = start + at, min(TILE_BYTES, extent[SIZE] - at)
+            done, out = advance_run(work.run, done, tile + size - low, work.values, work.leaf_sum, work.pair, out)
+            if old > 0:
+                scan_range(events, extent[REGION], extent[KIND], extent[OFFSET] + at, size, old + tile - new, tile)
+        size = out - scratch
         copy_bytes(start_of(share.subtrees) + fetch_add(start_of(share.counts[SUBTREES_END:]), size), scratch, size)
     finish_pair(work.pair, start_of(share.checksums[number]), scratch)
     return old > 0 and _same_checksum(work.scratch, share.expected[number])
 
 
 @leaf_kernel
-def _examine(share: Any, work: Any, first: int, new: int) -> None:
-    """Hash a run that begins at the address `new`. List the ranges of its intact batches, and set the others apart."""
+def _copy_ends(events: Any, saved: int, is_back: bool) -> None:
+    """Copy all that a scan may overwrite of the earlier events to the address `saved`, or back from there."""
+    counts = events.counts
+    for number in range(4):  # the counts go first, because they say which rows are the last
+        ends = counts, events.elements, events.pieces[max(counts[PIECES] - 1, 0)], events.left[max(counts[LEFT] - 1, 0)]
+        own, size = start_of(ends[number]), 8 * ends[number].size
+        copy_bytes(own if is_back else saved, saved if is_back else own, size)
+        saved += size
+
+
+@leaf_kernel
+def _examine(share: Any, work: Any, events: Any, number: int, new: int) -> None:
+    """Add a batch at the address `new` to the open chunk, or set it apart if its parent is missing or damaged."""
     cursor = work.cursor
-    cursor[APART] = cursor[_ROWS] = cursor[_ROW] = cursor[_ROW_AT] = cursor[_TOUCHING] = 0
-    for number in range(first, first + cursor[COUNT]):
-        batch, old, at = share.batches[number], share.olds[number], new + (number - first) * BATCH_BYTES
-        if not _hash(share, work, number, at):
-            work.apart[cursor[APART]] = number
-            cursor[APART] += 1
-            continue
-        for earlier in range(first, number):
-            cursor[_TOUCHING] += share.olds[earlier] + share.batches[earlier, BYTES] == old
-        for row in range(batch[FIRST], batch[END]):
-            extent, out = share.extents[row], work.ranges[cursor[_ROWS]]
-            out[REGION], out[KIND], out[OFFSET], out[SIZE] = extent[REGION], extent[KIND], extent[OFFSET], extent[SIZE]
-            out[OLD], out[NEW] = old + extent[AT], at + extent[AT]
-            cursor[_ROWS] += 1
+    _copy_ends(events, start_of(work.saved), np.bool_(0))
+    if _scan(share, work, events, number, new):
         work.held[cursor[HELD]], share.places[number] = number, cursor[HELD]
         cursor[HELD] += 1
-        cursor[COVERED] += batch[BYTES]
+        cursor[COVERED] += share.batches[number, BYTES]
+    else:
+        _copy_ends(events, start_of(work.saved), np.bool_(1))
+        work.apart[cursor[APART]] = number
+        cursor[APART] += 1
+
+
+@leaf_kernel
+def _needs_new_record(share: Any, events: Any, first: int, number: int) -> Any:
+    """Return whether the events must be written before a batch of the run that begins with the batch `first`."""
+    for earlier in range(first, number):
+        # The encoder joins ranges that touch in memory, but a record's segment has to lie within one batch.
+        if share.olds[earlier] + share.batches[earlier, BYTES] == share.olds[number]:
+            return True
+    counts = events.counts
+    return counts[SCANNED] + share.batches[number, BYTES] > MAX_RECORD_BYTES or counts[FOUND] >= MANY_EVENTS
 
 
 @kernel
@@ -211,17 +249,15 @@ def take_runs(share: Any, work: Any, chunk: Any, events: Any, queue: int, recv: 
             for number in range(first, first + cursor[COUNT]):
                 if share.olds[number] == UNMAPPED:
                     return NEEDS_MAPPING
-            _examine(share, work, first, rank[BASE] + cursor[BUFFER] * BATCH_BYTES)
-            cursor[STAGE] = _EXAMINED
-        while cursor[_ROW] < cursor[_ROWS]:
-            # The encoder joins ranges that touch in memory, but a record's segment has to lie within one batch.
-            ranges = work.ranges[: cursor[_ROW] + 1 if cursor[_TOUCHING] else cursor[_ROWS]]
-            cursor[_ROW], cursor[_ROW_AT], has_room = encode_ranges(
-                chunk, events, ranges, cursor[_ROW], cursor[_ROW_AT]
-            )
-            if not has_room:
+            cursor[STAGE], cursor[APART], cursor[_EXAMINED] = _MAPPED, 0, 0
+        for each in range(cursor[_EXAMINED], cursor[COUNT]):
+            if _needs_new_record(share, events, first, first + each) and not write_records(chunk, events):
                 return NO_ROOM
-        if cursor[STAGE] == _EXAMINED and (events.counts[LEFT] or cursor[APART] or counts[EVERY_RUN]):
+            _examine(share, work, events, first + each, rank[BASE] + (cursor[BUFFER] + each) * BATCH_BYTES)
+            cursor[_EXAMINED] += 1
+        if not write_records(chunk, events):
+            return NO_ROOM
+        if cursor[STAGE] == _MAPPED and (events.counts[LEFT] or cursor[APART] or counts[EVERY_RUN]):
             cursor[STAGE] = _ENCODED
             return LEFT_OVER
         _claim_buffers(share, cursor, -1)
@@ -273,7 +309,7 @@ def is_reproduced(share: Any, work: Any) -> bool:
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, row, data = np.empty((0, 0), np.int64), np.empty(0, np.int64), np.empty(0, np.uint8)
-    pairs, work = np.empty((0, 0), np.uint64), Work.allocate(1, 1)
+    pairs, work = np.empty((0, 0), np.uint64), Work.allocate(1)
     share = Share(table, table, table, np.empty((0, 0), np.uint8), row, row, row, row, pairs, pairs, data, data, table)
     calls = [
         (take_runs, (share, work, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0)),

@@ -171,6 +171,20 @@ def test_a_chunk_spans_batches_and_is_undone_in_all_of_them(tmp_path, bands, tou
     assert rows.left == []
 
 
+@pytest.mark.parametrize("touching", [False, True])
+@pytest.mark.parametrize("damaged", [0, 2, 3, 6, 7])
+@pytest.mark.parametrize("size", [1, Rows.SIZE])
+def test_what_was_compared_with_a_damaged_batch_is_forgotten(tmp_path, touching, damaged, size):
+    rows = Rows(tmp_path)
+    rows.second.reshape(8, -1)[1] = rows.first.reshape(8, -1)[1]
+    olds = rows.first.copy().reshape(8, -1)
+    olds[damaged, :size] ^= 0x55
+    for batch, old in zip(rows.batches, olds, strict=True):
+        rows.baseline._mapped[batch.key] = old if touching else old.copy()
+    rows.encode(rows.second, b"one")
+    assert np.array_equal(rows.patched(), rows.second)
+
+
 def test_a_chunk_that_misses_a_change_never_leaves(tmp_path, monkeypatch):
     rows = Rows(tmp_path)
     monkeypatch.setattr(ChunkBuilder, "add_left", lambda *_: 0)
