@@ -245,6 +245,8 @@ class Snapshots:
         if (tip := replica.pending.tip()) and (old := replica.pending.base()) and not self._is_busy():
             if reason := await self._why_files(tip, old):
                 replica.rebuilds.want_files(reason)
+            else:
+                self._shortage, self._chain_lost_s = "", None
             return True
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()

@@ -62,9 +62,15 @@ def stream_files(replica: Replica) -> StreamFiles | None:
 
 
 async def backlog_of(replica: Replica, start: int | None) -> Backlog:
-    """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError."""
-    base = replica.pending.base()
+    """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError.
+
+    A head offers its old files only while it cannot rebuild them, because its engines do not catch up by steps.
+    """
+    base, slots = replica.pending.base(), replica.slots
+    is_busy = replica.failures.is_busy or bool(base and slots.count == 1 and slots.leases.is_leased(base))
     chain: list[Slot | PendingVersion] = [base, *replica.pending.versions()] if base else []
+    if slots.prefers_one and not is_busy:
+        chain = chain[-1:]
     first = next((each for each in chain if start in {None, each.version}), None)
     if base is None or first is None:
         raise UnknownVersionError(f"{replica.stream} has no such files or pending version here", remedy="")
@@ -80,7 +86,7 @@ async def backlog_of(replica: Replica, start: int | None) -> Backlog:
         end=version_info(replica, last),
         changed_files=changed,
         stop=span[-1].version if span else None,
-        busy=replica.failures.is_busy or (replica.slots.count == 1 and replica.slots.leases.is_leased(base)),
+        busy=is_busy,
     )
 
 

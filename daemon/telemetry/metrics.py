@@ -92,7 +92,7 @@ class Metrics:
         head = _gauge("head_version", "Newest announced version; 0 before the first")
         lag = _gauge("lag_versions", "Announced versions that are not committed here")
         lag_s = _gauge("lag_seconds", "Seconds since the oldest uncommitted version was announced")
-        proven = _gauge("proven", "1 when the committed version was verified against its signed hashes")
+        proven = _gauge("proven", "1 when the newest files were verified against their signed hashes")
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
             current = replica.newest() or replica.slots.overwritten()
@@ -102,7 +102,8 @@ class Metrics:
             head.add_metric([stream], header.version if header else 0)
             lag.add_metric([stream], behind.versions)
             lag_s.add_metric([stream], behind.seconds)
-            proven.add_metric([stream], float(current.proven if current else False))
+            files = replica.pending.base() if replica.pending.steps else current  # or the alert would never end
+            proven.add_metric([stream], float(bool(files and files.proven and not files.withdrawn)))
             failed.add_metric([stream], replica.failures.last.at if replica.failures.last else 0)
         yield from (version, head, lag, lag_s, proven, failed)
 
