@@ -36,6 +36,7 @@ from .placement.module_state import fingerprints
 from .placement.parameter_patcher import Elements, WeightMap, write_all
 from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
+from .placement.tensor_search import Key
 from .plugin_protocol import (
     DIFFERS,
     UNPREPARED,
@@ -671,9 +672,11 @@ class Worker(ABC):
             raise UpdateRefusedError("this delta's check has no sample")
         layers, excerpt = sampling.layers, sampling.excerpt.result(0)
         folder, names = excerpt.folder if excerpt else path, layers.tensors
+        held: set[Key] = set()
         try:
             try:
                 before, single = layers.kinds.checksums()
+                held = before.keys() - single
                 self._apply(weights, staged, path, reload=reload)
                 patched = fingerprints(self.model, self.kv_addresses)
             finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
@@ -683,11 +686,13 @@ class Worker(ABC):
             differing = {".".join(filter(None, key)) for key, _ in patched.items() ^ reloaded.items()}
             _refuse(name for name in names for each in weights.direct.get(name, ()) if each.parameter in differing)
             weights.parameters(layers.kinds.parameters)  # raises if the reload has changed a layout
-            odd = layers.exception(before, patched, single)
+            # The engine itself has derived what a reloaded module holds, and its scales often stay the same.
+            fresh = {name.rpartition(".")[0] for name, fed in weights.trace.sources.items() if fed <= staged.reloaded}
+            odd = layers.exception(before, patched, single | {key for key in held if key.module in fresh})
             if stale := stale_modules(patched, reloaded) or (odd and {odd}):
                 raise UpdateRefusedError(f"the delta check found that a delta may leave {min(stale)!r} stale")  # noqa: TRY301
         except Exception:
-            check.distrust_samples()
+            check.distrust_samples(held)
             raise
         check.record(staged.uncompared, (), layers.kinds.derived, full=False)
         self._findings = check.report()

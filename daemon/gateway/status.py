@@ -196,7 +196,8 @@ def _holding(gate: AdmissionGate, mover: Updater) -> str:
         return "the engine reloads in its turn"
     for each in gate.updates.values():
         drains_long = each.drain is Drain.ALL and time.monotonic() > each.began_s + _HOLDING_S
-        if drains_long if each.closed_s is None else mover.limits.loading_s > mover.limits.stall_s:
+        loads_long = mover.limits.loading_s > mover.limits.stall_s or gate.state.streams[each.stream].awaits_files
+        if drains_long if each.closed_s is None else loads_long:
             return f"new requests are held: {gate.delay(each)}"
     return ""
 

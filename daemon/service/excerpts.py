@@ -57,13 +57,14 @@ class Excerpts:
         shared.readers += 1
         try:
             async with self._writing[stream]:
-                shared.file = shared.file or await _write(replica, bytes.fromhex(manifest), names)
+                if shared.file is None:
+                    shared.file = await _write(replica, bytes.fromhex(manifest), names)
             yield shared.file.fileno()
         finally:
             shared.readers -= 1
             if not shared.readers:
                 del self._shared[stream, manifest, names]
-                if shared.file:
+                if shared.file is not None:
                     shared.file.close()
 
 

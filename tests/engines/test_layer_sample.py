@@ -26,8 +26,8 @@ class TestOneFaultyLayer:
     async def test_its_hidden_copy_is_never_served(self, rig, setup):
         module = f"model.layers.{setup.split('-')[2]}.mlp.down_proj"
         await rig.output(2)
-        assert f"may leave {module!r} stale" in await rig.update(rig.checkpoints.final)
-        await rig.until(lambda status: status.applied and status.applied.version == 3 and not status.last_error)
+        report = await rig.update(rig.checkpoints.final)
+        assert (report.method, report.loads, f"may leave {module!r} stale" in report.reason) == ("full", 2, True)
         assert await rig.output(3) == rig.fresh
         for version, checkpoint in enumerate((rig.checkpoints.middle, rig.checkpoints.final) * 2, 4):
             assert (await rig.update(checkpoint)).method == "delta"

@@ -15,6 +15,7 @@ from gateway_simulator import command
 from gateway_simulator.faults import Fault
 from gateway_simulator.host import Host
 from gateway_simulator.loop import SpinError, VirtualLoop
+from gateway_simulator.rank import Rank, RankError
 from gateway_simulator.request import Request
 from gateway_simulator.scenario import MODEL, Trouble
 from gateway_simulator.seams import Seams
@@ -56,6 +57,22 @@ def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
     assert [f"scripts/simulate_gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
     missed = AREAS - {area for each in outcomes for area in each.reached}
     assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate_gateway --seeds 3000 --json FILE"
+
+
+@pytest.mark.extended
+def test_no_rule_breaks_if_the_samples_of_the_delta_check_fail(monkeypatch):
+    def commit(rank, asked, real=Rank._commit):
+        real(rank, asked)
+        if asked.sampled and rank._world.troubled:
+            rank._faults.suffer(Trouble.FAILED_WRITES)
+            rank.forget()
+            raise RankError("a module is stale")
+
+    monkeypatch.setattr(Rank, "_commit", commit)
+    seeds = [seed for seed in range(200) if (each := World(seed).scenario).plugin and each.on_demand]
+    outcomes = list(map(run_seed, seeds[:15]))
+    assert {each.seed: each.violation for each in outcomes if each.rule} == {}
+    assert any({"delta check on a sample", "rebuild on demand"} <= set(each.reached) for each in outcomes)
 
 
 def test_the_report_lists_the_first_five_seeds_of_each_area(monkeypatch, tmp_path):

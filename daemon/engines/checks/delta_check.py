@@ -49,6 +49,8 @@ class _Findings(msgspec.Struct):
     sampled: set[str] = set()
     """The kinds in `compared` that have passed only on a sample of the layers."""
     sample_failed: bool = False
+    suspects: set[tuple[str, str]] = set()
+    """The derived tensors that existed when a sample failed."""
 
 
 def is_scratch(key: Key) -> bool:
@@ -81,8 +83,12 @@ def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str
     for key, tensor in reachable_tensors(model):
         breathe()
         if tensor.numel() > 1 and storage_id(tensor) not in fed and not is_scratch(key):
-            found.add((key.module, re.sub(r"\d+", "", key.attribute)))
+            found.add(_without_digits(key))
     return found
+
+
+def _without_digits(key: Key) -> tuple[str, str]:
+    return key.module, re.sub(r"\d+", "", key.attribute)
 
 
 class DeltaCheck:
@@ -90,10 +96,11 @@ class DeltaCheck:
 
     def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str, warm: set[tuple[str, str]]) -> None:
         """Load the saved findings. `warm` are the derived tensors before the first reload, which may drop caches."""
-        self._model, self._weights, self._warm = model, weights, warm
+        self._model, self._weights = model, weights
         with aside():
             self._file = _cache_file(model, weights, identity) if identity else None
         self._findings = _read(self._file) if self._file else _Findings()
+        self._warm = warm | self._findings.suspects
         weights.always_reload(self._findings.reloaded)
         self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
         self._vectors: dict[str, list[str]] = {}
@@ -172,8 +179,13 @@ class DeltaCheck:
         unseen = self._warm - self._findings.derived
         return bool(unseen and unseen & derived_tensors(self._model, self._weights))
 
-    def distrust_samples(self) -> None:
-        """Record that a sample differed or could not be reloaded, which voids all that has passed."""
+    def distrust_samples(self, held: Iterable[Key]) -> None:
+        """Record that a sample differed or could not be reloaded, which voids all that has passed.
+
+        The reload that follows may drop caches among the `held` tensors, so a full comparison is due once they refill.
+        """
+        self._findings.suspects.update(map(_without_digits, held))
+        self._warm |= self._findings.suspects
         self._findings.sample_failed = True
         self._findings.compared.clear()
         self.record((), (), set())

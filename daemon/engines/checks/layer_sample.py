@@ -2,7 +2,7 @@
 
 Two layers are of one kind if they agree in all that the plugin can see of them: classes, functions, settings, the
 formats of their tensors, and how these are patched. A sample has every kind, with every change that the delta makes to
-that kind, and all that lies outside the layers.
+that kind, the last layer of each list, and all that lies outside the layers.
 
 Ranks name a layer by the *prefix* of its tensors in the checkpoint, such as "model.layers.7". The prefix "" has all
 tensors without a number.
@@ -73,6 +73,9 @@ class LayerKinds:
         self.keys = {key for key, _ in self._others()}
         self.derived = derived_tensors(model, weights)
         self.groups = self._group()
+        last = {name.rpartition(".")[0]: name for name in self._modules if name == _prefix(name)}
+        self.last = [each for each in self.layers if each.name in last.values()]
+        """Models often single out their last layer by its number alone."""
         self.shared_state = self._shared_state(weights)
 
     def is_current(self) -> bool:
@@ -153,10 +156,13 @@ class LayerSample:
         self.kinds, self._all = kinds, [kinds.outside, *kinds.layers]
         self._changed = {each: set(map(_pattern, each.tensors & changed)) for each in kinds.layers}
         counts = {prefix: len(names & changed) for prefix, names in kinds.tensors.items()}
-        chosen = [kinds.outside, *(layer for kind in kinds.groups for layer in self._cover(kind, counts))]
+        chosen = {kinds.outside, *kinds.last}
+        for kind in kinds.groups:
+            inner = [each for each in kind if each not in kinds.last]  # a last layer stands for at most one other
+            chosen.update(self._cover(inner if len(inner) > 1 else kind, counts))
         if len(chosen) < len(self._all) and (state := kinds.shared_state):
             _log.warning("patchswarm: the delta check takes all layers, because any may be the source of %s", state)
-            chosen = self._all
+            chosen.update(self._all)
         self.prefixes: set[str] = set()
         """Those that this rank reloads."""
         self.add({prefix for layer in chosen for prefix in layer.prefixes})
@@ -181,20 +187,21 @@ class LayerSample:
         sizes = self.kinds.size_bytes
         return sum(sizes[each] for each in self.prefixes), sum(sizes[each] for each in held)
 
-    def exception(self, before: Mapping[Key, int], after: Mapping[Key, int], single: AbstractSet[Key]) -> str:
+    def exception(self, before: Mapping[Key, int], after: Mapping[Key, int], steady: AbstractSet[Key]) -> str:
         """Return a tensor by which a layer outside the sample has turned out to differ from its kind, or "".
 
         A request may have filled a cache since the choice, or the delta may have refreshed a tensor only in other
-        layers. The arguments are checksums from around the delta, which may well leave a `single` number the same.
+        layers. The arguments are checksums from around the delta, which may well leave the `steady` ones the same.
         """
         same = {key for key in before if before[key] == after.get(key)}
-        new, refreshed, kept = map(_by_layer, (before.keys() - self.kinds.keys, before.keys() - same, same - single))
+        new, refreshed, kept = map(_by_layer, (before.keys() - self.kinds.keys, before.keys() - same, same - steady))
         for kind in self.kinds.groups:
             sampled = [each for each in kind if each.prefixes <= self.prefixes]
+            derived = set[str]().union(*(refreshed[each.name] for each in sampled))
             for layer in (each for each in kind if each not in sampled):
                 paths = new[layer.name].difference(*(new[each.name] for each in sampled))
-                for twin in (each for each in sampled if self._changed[each] <= self._changed[layer]):
-                    paths |= refreshed[twin.name] & kept[layer.name]
+                for twin in (each for each in kind if self._changed[each] <= self._changed[layer]):
+                    paths |= derived & refreshed[twin.name] & kept[layer.name]
                 if paths:
                     return layer.name + min(paths)
         return ""
@@ -253,17 +260,17 @@ def _note_numbers(layers: Sequence[_Layer]) -> None:
     """Add to the traits of some layers the numbers that set a few of them apart.
 
     An integer counts unless it takes so many values that it numbers the layers. Any other value may depend on the
-    weights, so it counts only where it departs from what most layers have.
+    weights, so it counts only if at least a quarter of the layers have it.
     """
     for path in layers[0].integers:
-        if 1 < len({each.integers[path] for each in layers}) <= len(layers) / 2:
+        if 1 < len({each.integers[path] for each in layers}) <= (len(layers) + 1) / 2:
             for each in layers:
                 each.traits.add((path, each.integers[path]))
     for path in {path for each in layers for path in each.values}:
-        ((usual, count),) = Counter(each.values.get(path) for each in layers).most_common(1)
-        if len(layers) / 2 < count < len(layers):
-            for each in layers:
-                each.traits.add((path, each.values.get(path) == usual))
+        counts = Counter(each.values.get(path) for each in layers)
+        for each in layers:
+            if max(2, len(layers) / 4) <= counts[value := each.values.get(path)] < len(layers):
+                each.traits.add((path, value))
 
 
 def _by_layer(keys: Iterable[tuple[str, str]]) -> dict[str, set[str]]:

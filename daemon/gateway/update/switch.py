@@ -28,7 +28,7 @@ from ...client.schemas import VersionInfo
 from ...errors import DaemonError
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import Admission, Drain
-from ..core.events import Lost, Stepped
+from ..core.events import FilesNeeded, Lost, Stepped
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import EngineAnswerError, EngineError, EngineGoneError, EngineRefusedError, FilesDifferError, Load
@@ -282,9 +282,11 @@ class VersionSwitch:
         """
         follower, about = self._context.followers[load.stream], {"stream": load.stream, "version": version.version}
         failure: DaemonError = EngineAnswerError("never tried")
+        was_wrong = False
         for attempt, full in enumerate(LOADS, start=1):
             if attempt > 1:
-                if isinstance(failure, EngineGoneError) or (lease is None and follower.on_demand):
+                # A sample fails on all equal engines at once, so its requests would have nowhere else to go.
+                if isinstance(failure, EngineGoneError) or (lease is None and follower.on_demand and not plan.sample):
                     break  # requests are refused, and not held, until the engine is back or the files are rebuilt
                 self._gate.dispatch(Stepped(load.stream, Event.RETRY))
                 _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
@@ -296,8 +298,7 @@ class VersionSwitch:
             try:
                 if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
                     plan = LoadPlan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
-                    if lease is None:
-                        lease = await holds.enter_async_context(self._group.holding(version))
+                    lease = lease or await self._lease_in_pause(follower, version, plan.reason, holds)
                     load = replace(load, path=self._group.path_of(lease), keep_cache=False)
                     await self._pauses.clear_caches()  # the reload may need their memory
                 if lease is not None:
@@ -313,7 +314,7 @@ class VersionSwitch:
                     lease.abandon()  # the engine goes on reading
                 raise
             except (EngineError, GroupNotReadyError, LocalError) as error:
-                failure = error
+                failure, was_wrong = error, was_wrong or isinstance(error, FilesDifferError)
                 continue
             if plan.method == "delta" and self._gate.applied(load.stream) is None:
                 failure = EngineAnswerError("the weights that it was applied to are no longer known")
@@ -329,8 +330,23 @@ class VersionSwitch:
                 break  # the bytes may have changed while they were read
             return load, plan, attempt, doubts
         why = f"loading version {version.version} failed: {failure}"
-        self._gate.dispatch(Lost(load.stream, why, flush=isinstance(failure, FilesDifferError)))
+        self._gate.dispatch(Lost(load.stream, why, flush=was_wrong))
         raise failure
+
+    async def _lease_in_pause(
+        self, follower: Follower, version: VersionInfo, reason: str, holds: contextlib.AsyncExitStack
+    ) -> AsyncLease:
+        """Lease the files after a delta has failed without them. The status shows the wait for a rebuild."""
+        reason, limit_s = reason if follower.on_demand else "", self._context.limits.load_s
+        self._gate.dispatch(FilesNeeded(version.stream, reason, waits=follower.on_demand))
+        try:
+            with phase(_log.info, "waiting for the files in a pause", quiet_s=USUALLY_BRIEF_S, stream=version.stream):
+                async with asyncio.timeout(limit_s):
+                    return await holds.enter_async_context(self._group.holding(version))
+        except TimeoutError:
+            raise GroupNotReadyError(f"its files were not ready within {limit_s:.5g} s") from None
+        finally:
+            self._gate.dispatch(FilesNeeded(version.stream, reason))
 
     async def _calibrate(self, version: VersionInfo, holds: contextlib.AsyncExitStack) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""

@@ -1,6 +1,7 @@
 """The delta check reloads one layer of each kind, and still finds a fault that only one layer has."""
 
 import asyncio
+import contextlib
 import functools
 import os
 
@@ -10,6 +11,7 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import ModelWorker, layer
+from daemon.engines.test_module_state import HOLDERS
 from daemon.gateway.test_on_demand import idle  # noqa: F401
 from safetensors.torch import load
 
@@ -21,6 +23,7 @@ from patchswarm.daemon.engines.checks.layer_sample import LayerKinds, LayerSampl
 from patchswarm.daemon.engines.placement.module_state import fingerprints
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Reply
+from patchswarm.daemon.gateway.update.group_lease import Group
 
 LAYERS, MIDDLE, LAST = 20, 7, 19
 
@@ -62,6 +65,21 @@ def closure(model, number):
     model.layers[number].up.kernel = lambda: copy
 
 
+def submodule(model, number):
+    model.layers[number].up.kernel = torch.nn.Module()
+    model.layers[number].up.kernel.absorbed = model.layers[number].up.weight.t().clone()
+
+
+def cache(model, number):
+    up = model.layers[number].up
+    up.kernel = functools.cache(lambda: up.weight.float() + 1)
+
+
+def unmarked(model, number):
+    """Each layer has a table of its own, and only the last one's depends on the weights."""
+    model.layers[number].table = number + (number == LAST) * model.layers[number].up.weight.float().abs()
+
+
 def table(model, number):
     model.layers[number].table = model.layers[number].up.weight.float()
 
@@ -80,10 +98,10 @@ def chosen(model, tensors, changed=None):
     return LayerSample(LayerKinds(model, mapped, range(0)), set(changed or tensors))
 
 
-def test_one_of_sixty_equal_layers_is_enough():
+def test_of_sixty_equal_layers_the_last_and_one_other_are_enough():
     sample = chosen(Deep(0, tensors := weights(1, 60), table), tensors)
-    assert sample.tensors == {"embed.weight", "layers.59.up.weight", "layers.59.down.weight"}
-    assert sample.sizes() == (3 * 128, 121 * 128)
+    assert sample.prefixes == {"", "layers.58", "layers.59"}
+    assert sample.sizes() == (5 * 128, 121 * 128)
 
 
 @pytest.mark.parametrize(
@@ -105,12 +123,35 @@ def test_a_layer_that_differs_in_anything_is_a_kind_of_its_own(usual, odd):
     model = Deep(0, tensors := weights(1, 5))
     for each in model.layers:
         each.up.kernel = odd if each.number == 2 else usual
-    assert chosen(model, tensors).prefixes == {"", "layers.2", "layers.4"}
+    assert chosen(model, tensors).prefixes == {"", "layers.2", "layers.3", "layers.4"}
 
 
-def test_the_sample_has_every_change_that_the_step_makes_to_a_kind():
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_layer_is_sampled_wherever_it_alone_keeps_a_copy(holder):
+    model, constant = Deep(0, tensors := weights(1, 5)), torch.ones(4, 8)
+    held = [each.up.weight.float() if each.number == 1 else constant for each in model.layers]
+    for each in model.layers:
+        each.up.kernel = HOLDERS[holder](held[each.number])
+    assert "layers.1" in chosen(model, tensors).prefixes
+
+
+def test_layers_with_a_placeholder_do_not_stand_for_as_many_that_derive_a_tensor():
+    model = Deep(0, tensors := weights(1, 8), lambda model, number: number < 4 and table(model, number))
+    assert chosen(model, tensors).prefixes == {"", "layers.3", "layers.6", "layers.7"}
+
+
+def test_a_missed_refresh_is_found_although_the_step_changes_more_in_the_sampled_layers():
+    model = Deep(0, tensors := weights(1, 5), table)
+    sample = chosen(model, tensors, tensors.keys() - {"layers.0.down.weight", "layers.1.down.weight"})
+    before, single = sample.kinds.checksums()
+    after = {key: checksum + (key.module != "layers.1") for key, checksum in before.items()}
+    assert sample.exception(before, after, single) == "layers.1.table"
+
+
+def test_the_sample_has_every_change_that_the_step_makes_to_a_kind_and_always_the_last_layer():
     changed = ["layers.1.up.weight", "layers.2.up.weight", "layers.0.down.weight"]
-    assert chosen(Deep(0, tensors := weights(1, 5)), tensors, changed).prefixes == {"", "layers.0", "layers.2"}
+    sample = chosen(Deep(0, tensors := weights(1, 5)), tensors, changed)
+    assert sample.prefixes == {"", "layers.0", "layers.2", "layers.4"}
 
 
 def test_state_outside_the_layers_takes_them_all():
@@ -120,7 +161,7 @@ def test_state_outside_the_layers_takes_them_all():
 def test_a_rank_adds_only_those_layers_of_other_ranks_that_it_holds():
     sample = chosen(Deep(0, tensors := weights(1, 5)), tensors)
     sample.add(["layers.1", "layers.40"])
-    assert sample.prefixes == {"", "layers.1", "layers.4"}
+    assert sample.prefixes == {"", "layers.1", "layers.3", "layers.4"}
 
 
 def test_a_cache_that_fills_after_the_choice_counts_unless_the_sample_has_it_too():
@@ -154,9 +195,9 @@ def deep(monkeypatch, root, request):
 async def test_the_first_update_rebuilds_nothing_and_all_ranks_reload_the_same_layers(deep):
     await deep.begin(only(MIDDLE, lambda model, number: setattr(model.layers[number], "window", 128 + model.rank)))
     files, report = deep.slot_files(), await deep.step(2)
-    assert (report.checked, report.checked_share, report.files_reason) == (True, 5 / 41, "")
+    assert (report.checked, report.checked_share, report.files_reason) == (True, 7 / 41, "")
     first, second = (each.reloaded for each in deep.vllm.workers)
-    assert (first, len(first), deep.slot_files()) == (second, 5, files)
+    assert (first, len(first), deep.slot_files()) == (second, 7, files)
     assert not (await deep.step(3)).checked
     await deep.start(delta_check=True, full_delta_check=True)
     assert [(await deep.step(version)).checked_share for version in (4, 6)] == [1, 0]
@@ -176,8 +217,11 @@ class Forgetful(ModelWorker):
 @pytest.mark.parametrize(
     ("process", "worker", "stale"),
     [
-        (only(LAST, closure), ModelWorker, [f"layers.{LAST}.up"]),
+        (unmarked, ModelWorker, [f"layers.{LAST}"]),
         (table, Forgetful, [f"layers.{MIDDLE}"]),
+        (only(LAST, closure), ModelWorker, [f"layers.{LAST}.up"]),
+        (only(0, submodule), ModelWorker, ["layers.0.up.kernel"]),
+        (submodule, ModelWorker, sorted(f"layers.{number}.up.kernel" for number in range(LAYERS))),
         (only(MIDDLE, closure), ModelWorker, [f"layers.{MIDDLE}.up"]),
         (only(MIDDLE, table), ModelWorker, [f"layers.{MIDDLE}"]),
         (only(MIDDLE, outside), ModelWorker, [""]),
@@ -186,9 +230,54 @@ class Forgetful(ModelWorker):
 )
 async def test_a_stale_tensor_is_never_served_and_a_full_comparison_names_it(deep, process, worker, stale):
     await deep.begin(process, worker=worker)
-    for version in (2, 3, 4):
-        await deep.step(version)
+    first, *_ = [await deep.step(version) for version in (2, 3, 4)]
+    assert ("may leave 'layers." in first.reason) == (stale != [""]), "the sample itself finds what a layer holds"
     await deep.gateway.until(lambda status: status.stale_modules == stale)
+
+
+async def test_requests_wait_through_the_rebuild_after_a_failed_sample(deep, monkeypatch):
+    @contextlib.asynccontextmanager
+    async def holding(*arguments, real=Group.holding):
+        await rebuilt.wait()
+        async with real(*arguments) as lease:
+            yield lease
+
+    await deep.begin(closure)
+    rebuilt = asyncio.Event()
+    monkeypatch.setattr(Group, "holding", holding)
+    await deep.publish(2)
+    status = await deep.gateway.until(lambda status: status.awaits_files)
+    assert (deep.vllm.paused, "new requests are held" in status.holding) == (True, True)
+    request = asyncio.create_task(deep.gateway.ask("/v1/completions", {"model": "model", "prompt": "a"}))
+    rebuilt.set()
+    assert ((await request).status, (await deep.serving(2)).loads) == (200, 2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("warms_up", [False, True])
+async def test_a_comparison_of_empty_caches_does_not_count_once_they_have_been_seen_full(deep, warms_up):
+    def generate(model):
+        up = model.layers[MIDDLE].up
+        assert torch.equal(up.kernel(), up.weight.float() + 1)
+        return model
+
+    await deep.begin(cache, worker=lambda model: ModelWorker(generate(model) if warms_up else model))
+    for version in range(2, 7):
+        if version != (2 if warms_up else 3):
+            for each in deep.vllm.workers:
+                generate(each.model)
+        await deep.step(version)
+    await deep.gateway.until(lambda status: status.stale_modules == [f"layers.{MIDDLE}.up"])
+
+
+@pytest.mark.extended
+async def test_a_wrong_weight_in_the_sample_is_repaired_and_not_taken_for_a_stale_module(deep):
+    await deep.begin()
+    worker = deep.vllm.workers[1]
+    worker.refresh = worker.model.layers[LAST].up.weight[3, 3].neg_
+    assert f"'layers.{LAST}.up.weight' differs" in (await deep.step(2)).reason
+    del worker.refresh
+    assert ((await deep.step(3)).checked_share, deep.gateway.status.stale_modules) == (1, [])
 
 
 class Damaging(ModelWorker):
@@ -234,7 +323,7 @@ async def test_with_an_older_daemon_the_sample_comes_from_rebuilt_files(deep, mo
     monkeypatch.setattr(calls, "excerpt", lambda *_: calls.ApiCall("POST", "/v1/unknown", bytes))
     await deep.begin()
     report = await deep.step(2)
-    assert (report.checked_share, "delta check" in report.files_reason) == (3 / 41, True)
+    assert (report.checked_share, "delta check" in report.files_reason) == (5 / 41, True)
 
 
 async def test_an_excerpt_is_verified_shared_and_refused_with_a_cause(deep, monkeypatch):
