@@ -28,6 +28,7 @@ EXPECTED = {
     "restore",
     "only the head is left",
     "engine applies a delta",
+    "engine reads an excerpt",
     "power cut",
     "kill -9",
     "full disk",

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 
+from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import DaemonError, LocalError
 
 from .history import History
 from .machine import Machine
 from .scenario import STREAM
-from .weights import read, tensors
+from .weights import Weights, are_equal, read, tensors
 from .world import World
 
 
@@ -49,3 +52,16 @@ def _load_and_follow(world: World, history: History, machine: Machine) -> None:
         apply_delta(weights, delta)
         history.check_weights(who, version := delta.version, delta.label, weights)
         world.count("engine applies a delta", f"{machine}, version {version}")
+        if is_relative:
+            with contextlib.suppress(LocalError):  # a gateway then leases the files
+                _check_excerpt(world, machine, delta.manifest, dict(sorted(weights.items())[version % 3 :: 3]))
+
+
+def _check_excerpt(world: World, machine: Machine, manifest: str, expected: Weights) -> None:
+    """Ask for some tensors without a rebuild, as the delta check does."""
+    call = calls.excerpt(STREAM, manifest, expected)
+    with DaemonAddress(machine.socket, "").exchange(call.method, call.path, body=call.body, timeout_s=60) as answer:
+        data = answer.read()
+    if not are_equal(tensors({"excerpt.safetensors": data}), expected):
+        world.fail("bytes", f"the engine on {machine} got a wrong excerpt")
+    world.count("engine reads an excerpt", str(machine))
