@@ -147,8 +147,10 @@ class BlockHasher:
 
     def _check_coverage(self, subtrees: Subtrees) -> None:
         """Require each subtree to begin where the previous one ends, or at the next block after a file's end."""
-        firsts = subtrees.firsts
-        ends = firsts + subtrees.counts
+        firsts, counts, _ = subtrees
+        if ((counts < 1) | (counts > _LEAVES // 2) | ((firsts | counts) & (counts - 1) != 0)).any():
+            raise MessageError("a part has a hash that is not of a subtree of a block")
+        ends = firsts + counts
         last = firsts.searchsorted([position // LEAF_BYTES for position in self._tails])
         ends[last] = -(-ends[last] // _LEAVES) * _LEAVES
         if not np.array_equal(np.append(0, ends), np.append(firsts, self._starts[-1] // LEAF_BYTES)):
@@ -158,6 +160,8 @@ class BlockHasher:
 def _coalesced(edges: Iterable[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
     found: list[tuple[int, bytes]] = []
     for position, data in sorted(edges):
+        if position % LEAF_BYTES + len(data) > LEAF_BYTES:
+            raise MessageError("a part has unhashed bytes that cross the end of a leaf")
         if found and position % LEAF_BYTES and found[-1][0] + len(found[-1][1]) == position:
             found[-1] = found[-1][0], found[-1][1] + data
         else:

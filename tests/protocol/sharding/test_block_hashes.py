@@ -11,6 +11,7 @@ from blake3 import blake3
 from patchswarm.protocol.codec.hashing.leaf_sum import version_sum
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.block_hashes import BlockHasher, PartialHashes
+from patchswarm.protocol.sharding.leaf_runs import SUBTREE
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.parallel import in_threads
 from patchswarm.storage.verify import block_sum
@@ -84,3 +85,24 @@ def test_gaps_and_overlaps_are_refused(spans):
     hasher, data = BlockHasher([9000]), np.zeros(9000, np.uint8)
     with pytest.raises(MessageError, match="exactly once"):
         hasher.digests([hasher.hash(data, [(0, begin, begin, end - begin)]) for begin, end in spans])
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [*[(0, 0)] * 9, (0, 8)],
+        [(0, 3), (3, 5)],
+        [(0, 2), (2, 4), (6, 2)],
+        [(0, 65535)],
+        [(-(2**63), 8), (0, 8), (2**63 - 1, 1)],
+    ],
+)
+def test_subtrees_that_no_block_has_are_refused(rows):
+    subtrees = np.array([(*row, 0) for row in rows], SUBTREE).tobytes()
+    with pytest.raises(MessageError):
+        BlockHasher([8193]).digests([PartialHashes(subtrees, [(8192, b"x")])])
+
+
+def test_an_edge_that_crosses_a_leaf_is_refused():
+    with pytest.raises(MessageError, match="cross"):
+        BlockHasher([9000]).merge([PartialHashes(b"", [(1, bytes(1024))])])
