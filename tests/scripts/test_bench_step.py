@@ -113,7 +113,7 @@ def stages(columns=0.0, rank=0.25, **node):
 
 def test_the_projection_overlaps_copying_encoding_and_the_transfer():
     expected = {"plan": 0.4, "begin": 0.2, "copy": 4.0, "encode": 0.6 / 4, "commit": 0.9, "transfer": 0.0}
-    expected |= {"decode": 0.5 + 8 / 16, "stage": 0.6 + 2.4 / 8, "pause": 0.2 + 4 / 8}
+    expected |= {"decode": 0.5 + 8 * (0.13 / 4 + 0.87 / 16), "stage": 0.6 + 2.4 / 8, "pause": 0.2 + 4 / 8}
     assert stages() == pytest.approx(expected)
     assert stages(columns=0.25) == pytest.approx(expected | {"copy": 6.0})
     assert stages(join=0.0, seal=0.0, **{"report bytes": 0})["transfer"] == pytest.approx(3.45 + 1 - 4.15 - 0.2)

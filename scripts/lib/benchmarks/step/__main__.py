@@ -438,6 +438,7 @@ def main() -> int:
         if rows & {"sharded", "project"}:
             report.sharded()
         if build and (again := rows & {"trainer", "project"}):
+            close(report.document, report.targets, arguments.json)  # in case the other checkout fails
             print(f"The same on {arguments.against}:", flush=True)
             report.document[arguments.against] = run_on(build, again)
     return close(report.document, report.targets, arguments.json)

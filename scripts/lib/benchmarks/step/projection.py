@@ -39,6 +39,9 @@ _STAGE_PASSES = 2
 """Each rank checks the whole delta, and then picks its own changes."""
 _RANK_THREADS = min(MAX_READER_THREADS, CORES // RANKS_PER_NODE)
 _ELEMENTS_PER_LINE = 32
+_STORING_SHARE = 0.13
+"""In a profile of the row `terabyte`, this much of a host's time hashes and stores chunks, on ChunkIo's threads."""
+_STORING_THREADS = 4
 
 Figures = Mapping[str, float]
 
@@ -133,13 +136,15 @@ def job_bytes(size_bytes: float, patch_bytes: float) -> int:
 def host_stages(full: Figures) -> dict[str, float]:
     """Return the seconds that the host and its ranks add, given the figures of the row `terabyte`."""
 
-    def seconds(name: str, threads: int, traffic_bytes: float) -> float:
+    def seconds(name: str, threads: float, traffic_bytes: float) -> float:
         serial_s = full[f"{name} GIL"]
         return max(serial_s + (full[name] - serial_s) / threads, traffic_bytes / MEMORY_BYTES_PER_S)
 
     delta_bytes, lines_bytes = full["delta bytes"], _lines_bytes(full["bytes"], 2 * full["changes"] / full["bytes"])
+    decoders = Limits().threads_of(CORES, is_head=False)
+    host_threads = 1 / (_STORING_SHARE / _STORING_THREADS + (1 - _STORING_SHARE) / decoders)
     return {
-        "decode": seconds("host until delta", Limits().threads_of(CORES, is_head=False), _DELTA_PASSES * delta_bytes),
+        "decode": seconds("host until delta", host_threads, _DELTA_PASSES * delta_bytes),
         "stage": seconds("stage", _RANK_THREADS, RANKS_PER_NODE * _STAGE_PASSES * delta_bytes + lines_bytes),
         "pause": seconds("pause", _RANK_THREADS, 2 * lines_bytes),
     }
