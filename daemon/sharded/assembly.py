@@ -29,7 +29,7 @@ from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
-from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, View
+from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
@@ -175,7 +175,7 @@ class Assembly:
         if not self._committed:
             await self._give_up()
 
-    async def commit(self, parts: Sequence[tuple[bytes, View]], job: int = 0) -> Assembled:
+    async def commit(self, parts: Sequence[SignedPart], job: int = 0) -> Assembled:
         """Verify the parts, which are in the order of the grant's nodes, then commit and announce the version.
 
         Raises RefusedError for a part that was not authorised, and ProtocolError for parts that do not fit together.
@@ -229,7 +229,7 @@ class Assembly:
         page = IndexPage(self.grant.stream, new.attempt, part, new.first, new.entries)
         self._driver.add_page(sign(page, self._reserved.key))
 
-    def _report(self, node: bytes, part: tuple[bytes, View]) -> PartReport:
+    def _report(self, node: bytes, part: SignedPart) -> PartReport:
         signed_receipt, report = part
         key = peek(signed_receipt, PartReceipt).node_key
         if digest(key) != node:

@@ -10,7 +10,10 @@ import importlib
 import io
 import pickle
 import pkgutil
+from functools import partial
 from typing import Any, Final
+
+import numpy as np
 
 from . import errors
 from .transport.messages import Welcome
@@ -31,14 +34,27 @@ _CLASS_RECEIVED_AS: Final = {released: current for current, released in _CLASS_S
 
 
 def dumps(value: object) -> bytes:
-    """Pickle a value for another rank."""
+    """Pickle a value for another rank. A memoryview arrives as bytes."""
     _Pickler(buffer := io.BytesIO()).dump(value)
     return buffer.getvalue()
 
 
+def dumps_with_views(value: object) -> bytes | memoryview:
+    """Like `dumps`, but memoryviews of bytes follow the pickle, so `loads` need not copy them. 0.4.0 cannot read it."""
+    views: list[memoryview] = []
+    _Pickler(buffer := io.BytesIO(), views).dump(value)
+    if not views:
+        return buffer.getvalue()
+    return np.concatenate([np.frombuffer(each, np.uint8) for each in (buffer.getbuffer(), *reversed(views))]).data
+
+
 def loads(data: bytes | bytearray | memoryview) -> Any:
     """Return the value that another rank sent. Ranks trust each other, as in torch's own object collectives."""
-    return _Unpickler(io.BufferedReader(_Memory(memoryview(data)))).load()
+    return _Unpickler(memoryview(data)).load()
+
+
+def _view(data: memoryview, from_end: int, size: int) -> memoryview:
+    return data[len(data) - from_end :][:size]
 
 
 class _Memory(io.RawIOBase):
@@ -57,7 +73,13 @@ class _Memory(io.RawIOBase):
 
 
 class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, views: list[memoryview] | None = None) -> None:
+        super().__init__(file)
+        self._views = views
+
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, memoryview):
+            return self._reduce_view(value)
         # pickle refuses to write a class under a name that it does not have, so the receiver looks the name up.
         if isinstance(value, type) and value.__module__ in _SENT_AS:
             name = _CLASS_SENT_AS.get(value.__qualname__, value.__qualname__)
@@ -70,9 +92,21 @@ class _Pickler(pickle.Pickler):
             return importlib.import_module, (errors.__name__,)
         return NotImplemented
 
+    def _reduce_view(self, view: memoryview) -> Any:
+        if self._views is None:
+            return bytes, (view.tobytes(),)
+        self._views.append(view)
+        return _view, (sum(map(len, self._views)), len(view))  # `_Unpickler` supplies the data
+
 
 class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: memoryview) -> None:
+        super().__init__(io.BufferedReader(_Memory(data)))
+        self._data = data
+
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, _view.__name__):
+            return partial(_view, self._data)
         if (module, name) == ("pkgutil", "resolve_name"):
             return _resolve  # the memo keeps it, so a closure over `self` would keep all that was loaded in a cycle
         if module in _RECEIVED_AS:
@@ -81,4 +115,4 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _resolve(path: str) -> Any:
-    return _Unpickler(io.BytesIO()).find_class(*path.split(":"))
+    return _Unpickler(memoryview(b"")).find_class(*path.split(":"))

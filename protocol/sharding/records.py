@@ -145,5 +145,5 @@ class PartReceipt(msgspec.Struct, frozen=True, array_like=True):
     report: Digest
 
 
-SignedPart = tuple[bytes, bytes]
+SignedPart = tuple[bytes, View]
 """A signed PartReceipt and the encoded PartReport."""

@@ -42,18 +42,18 @@ class Subtrees(NamedTuple):
         return _columns(np.concatenate([_rows(part) for part in parts]))
 
 
-def joined(parts: Sequence[View], block_leaves: int, spread: Spread = map) -> bytes:
+def joined(parts: Sequence[View], block_leaves: int, spread: Spread = map) -> View:
     """Return the parts' SUBTREEs in rising order, with siblings replaced by their parents up to half a block."""
 
-    def join(pieces: Sequence[NDArray[np.uint8]]) -> bytes:
+    def join(pieces: Sequence[NDArray[np.uint8]]) -> NDArray[np.uint8]:
         firsts, counts, values = join_siblings(*_columns(np.concatenate(pieces)), block_leaves // 2)
         records = np.empty(len(firsts), _OPAQUE)
         records["first"], records["count"], records["value"] = firsts, counts, values.view("V32").ravel()
-        return records.tobytes()
+        return records.view(np.uint8)
 
     tables = [_rows(part) for part in parts]
     if (count := sum(map(len, tables))) <= _WINDOW:
-        return join(tables)
+        return join(tables).data
     if len(tables) > _MOST_PILES and count < len(tables) * _WINDOW:  # each window would take little from each
         tables = [np.concatenate(tables)]
     size = max(_WINDOW, 2 * count // _MOST_PILES)
@@ -65,7 +65,7 @@ def joined(parts: Sequence[View], block_leaves: int, spread: Spread = map) -> by
         firsts, rows = _sorted(pile)
         return [rows[low:high] for low, high in pairwise([0, *firsts.searchsorted(bounds).tolist(), len(rows)])]
 
-    return b"".join(spread(join, list(zip(*spread(cut, piles), strict=True))))
+    return np.concatenate([*spread(join, list(zip(*spread(cut, piles), strict=True)))]).data
 
 
 def _rows(part: View) -> NDArray[np.uint8]:

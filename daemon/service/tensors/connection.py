@@ -4,32 +4,41 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import mmap
 import socket
 from typing import Final, TypeVar, cast
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from ....protocol.errors import MessageError
 from ....protocol.sharding.records import View
+from ....storage.limits import affordable_threads
+from ....storage.parallel import in_threads
 from ...client.errors import UnavailableError
-from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
+from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame_pieces
 from .shared_memory import SharedMemory
 
 M = TypeVar("M", bound=Message)
 
 _DECODER: Final = msgspec.msgpack.Decoder(Request)
 READ_BYTES: Final = 1024 * 1024
+_FAULT_BYTES: Final = 16 * READ_BYTES
+_FAULT_THREADS: Final = 8
 
 
 async def read_body(reader: asyncio.StreamReader, size: int, plain: asyncio.BaseTransport | None = None) -> View:
-    """Do what `readexactly` does. That would fault in a large message twice, and numpy asks for huge pages.
+    """Read exactly `size` bytes. Unlike `readexactly`, this allocates a large message only once.
 
-    With the reader's `plain` transport, which has no TLS, whatever has not arrived yet is read without a copy.
+    With the reader's `plain` transport, which is a Unix socket, whatever has not arrived yet is read without a copy.
     """
     if size <= READ_BYTES:
         return await reader.readexactly(size)
-    body = room = np.empty(size, np.uint8).data
+    memory = np.empty(size, np.uint8)
+    if plain is not None and size > _FAULT_BYTES:  # a remote sender gets memory only for what it really sends
+        await asyncio.to_thread(_fault_in, memory)
+    body = room = memory.data
     while room:
         if not (data := await reader.read(len(room))):
             raise asyncio.IncompleteReadError(b"", size)
@@ -39,6 +48,12 @@ async def read_body(reader: asyncio.StreamReader, size: int, plain: asyncio.Base
             await _receive_into(cast("asyncio.ReadTransport", plain), room)
             break
     return body
+
+
+def _fault_in(memory: NDArray[np.uint8]) -> None:
+    """Touch each page, in several threads. New pages cost more than the copy into them."""
+    pieces = [memory[at : at + _FAULT_BYTES : mmap.PAGESIZE] for at in range(0, len(memory), _FAULT_BYTES)]
+    in_threads(lambda piece: piece.fill(0), pieces, min(_FAULT_THREADS, affordable_threads()))
 
 
 async def _receive_into(transport: asyncio.ReadTransport, room: memoryview) -> None:
@@ -114,4 +129,4 @@ class Connection:
     def send(self, message: Message) -> None:
         """Send a message, unless the client has gone."""
         if not self._writer.is_closing():
-            self._writer.write(frame(message))
+            self._writer.writelines(frame_pieces(message))

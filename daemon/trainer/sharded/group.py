@@ -16,7 +16,7 @@ from ...errors import BadInputError, DaemonError
 from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..link import Link
 from ..outage import TRANSIENT
-from ..pickling import dumps
+from ..pickling import dumps, dumps_with_views
 from .neighbours import Neighbours
 
 T = TypeVar("T")
@@ -157,7 +157,7 @@ class RankGroup:
     def _ask(self, own: object, doing: str) -> Any:
         deadline = time.monotonic() + self.timeout_s + self.root_wait_s + 2 * _GRACE_S
         try:
-            self._link.send(dumps(own), self.root, deadline)
+            self._link.send(dumps_with_views(own) if self.waits_together else dumps(own), self.root, deadline)
             return self._link.receive(self.root, deadline)
         except RuntimeError:
             remedy = "it leads the publish, so if it is alive, its error names the rank that it waited for"

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, Self, TypeVar
 
 import msgspec
+import numpy as np
 
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
@@ -202,11 +203,11 @@ class Channel:
             for descriptor in descriptors:
                 os.close(descriptor)
 
-    def _read(self, size: int) -> bytearray:
+    def _read(self, size: int) -> memoryview:
         """Read no further than asked, so that the socket stays readable while a message waits."""
-        data = bytearray(size)
+        data = np.empty(size, np.uint8).data  # not zeroed, and on huge pages
         while size:
-            if not (got := self._socket.recv_into(memoryview(data)[-size:])):
+            if not (got := self._socket.recv_into(data[-size:])):
                 raise ConnectionResetError
             size -= got
         return data

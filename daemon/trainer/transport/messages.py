@@ -275,8 +275,7 @@ class Sealed(Message, frozen=True):
 class Commit(Message, frozen=True):
     """Asks the head to sign the version."""
 
-    parts: Sequence[tuple[bytes, View]]
-    """Each node's `SignedPart`."""
+    parts: Sequence[SignedPart]
 
 
 Request = Hello | Describe | Await | Keep | HandOff | Publish | Filled | Begin | Join | Recover | Start | Seal | Commit
@@ -305,10 +304,18 @@ def frame(message: Message) -> bytes:
 
 
 def frame_pieces(message: Message) -> list[View]:
-    """Return a frame in pieces. The reports of a `Commit`, which can have hundreds of megabytes, are not copied."""
-    if not isinstance(message, Commit):
-        return [frame(message)]
-    pieces: list[View] = [pack(Commit([]))[:-1] + _ARRAY_32 + len(message.parts).to_bytes(4, "big")]
-    for receipt, report in message.parts:
-        pieces += pack((receipt, None))[:-1] + _BIN_32 + len(report).to_bytes(4, "big"), report
+    """Return a frame in pieces. Reports, which can have hundreds of megabytes together, are not copied."""
+
+    def pieces_of(receipt: bytes, report: View) -> list[View]:
+        return [pack((receipt, None))[:-1] + _BIN_32 + len(report).to_bytes(4, "big"), report]
+
+    pieces: list[View]
+    match message:  # an empty list and None each take one byte, which is replaced
+        case Commit(parts):
+            pieces = [pack(Commit([]))[:-1] + _ARRAY_32 + len(parts).to_bytes(4, "big")]
+            pieces += (piece for part in parts for piece in pieces_of(*part))
+        case Sealed(part, warning):
+            pieces = [pack((Sealed.__name__, None, None))[:-2], *pieces_of(*part), pack(warning)]
+        case _:
+            return [frame(message)]
     return [sum(map(len, pieces)).to_bytes(LENGTH_BYTES, "little"), *pieces]

@@ -64,7 +64,7 @@ async def test_the_head_signs_only_the_parts_that_it_authorised(head, root):
             ({"change": lambda part: signed_by_the_host(part, own_key=True)}, "not authorised to supply"),
             ({"change": lambda part: signed_by_the_host(part, own_key=False)}, "PartReceipt"),
             ({"change": lambda _: earlier[:1]}, "belongs to another publish"),
-            ({"change": lambda part: [(part[0], part[1] + b"\0")]}, "was altered"),
+            ({"change": lambda part: [(part[0], bytes(part[1]) + b"\0")]}, "was altered"),
             ({"change": lambda _: []}, "2 nodes.*authorised.* 1"),
             ({"size": 3999}, "every byte"),
             ({"first": 0}, "numbered without gaps"),

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import pickle
 import socket
 
 import msgpack
@@ -10,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from patchswarm.daemon.service.tensors.connection import READ_BYTES, read_body
-from patchswarm.daemon.trainer.pickling import dumps, loads
+from patchswarm.daemon.trainer.pickling import dumps, dumps_with_views, loads
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.records import Mode, PartReport, PatchPart
@@ -23,7 +24,9 @@ PARTS = [(b"receipt", bytes(range(251)) * (READ_BYTES // 100)), (b"", b"")]
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("is_plain", [False, True])
 @pytest.mark.parametrize("missing", [0, 5])
-def test_a_large_commit_arrives_whole_or_not_at_all(loop, is_plain, missing):
+def test_a_large_commit_arrives_whole_or_not_at_all(loop, is_plain, missing, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.service.tensors.connection._FAULT_BYTES", READ_BYTES)
+
     async def exchange():
         (reader, ours), (_, theirs) = [await asyncio.open_unix_connection(sock=each) for each in socket.socketpair()]
         with contextlib.closing(theirs):
@@ -38,6 +41,20 @@ def test_a_large_commit_arrives_whole_or_not_at_all(loop, is_plain, missing):
         pytest.raises(asyncio.IncompleteReadError) if missing else contextlib.nullcontext(),
     ):
         assert runner.run(exchange()) == (["Commit", [list(part) for part in PARTS]], b"next")
+
+
+def test_a_sealed_part_is_framed_like_any_other_message():
+    size, *body = m.frame_pieces(sealed := m.Sealed(PARTS[0], "warning"))
+    assert size + b"".join(body) == m.frame(sealed)
+
+
+def test_reports_reach_the_leader_as_views_and_an_earlier_one_as_bytes():
+    sent = [memoryview(REPORT), "text", memoryview(b""), memoryview(b"second")]
+    received = loads(data := dumps_with_views(sent))
+    assert received == sent
+    assert received[0].obj is data.obj
+    assert b"patchswarm" not in dumps(sent)
+    assert repr(pickle.loads(dumps(sent))) == repr([REPORT, "text", b"", b"second"])
 
 
 @given(st.integers(0, len(REPORT)), st.integers(0, 2), st.binary(max_size=5))

@@ -7,10 +7,12 @@ import subprocess
 import time
 from typing import Any
 
+from msgspec import msgpack
 from rank_pool import RankPool
 
 from benchmarks.sharded import rank_cpu_by_axis
 from patchswarm.daemon.trainer.sharded.group import RankGroup
+from patchswarm.daemon.trainer.transport.messages import Sealed
 
 from ..fleet import TIMEOUT_S, Figures, Setup
 from ..projection import NODES, RANKS_PER_NODE, job_bytes
@@ -44,10 +46,11 @@ def of_ranks(setup: Setup) -> Figures:
 
 def _relay(job: Any, report_bytes: int) -> tuple[float, float]:
     """Bring the other nodes' reports to the leader. Return the CPU seconds of the rank's thread, and of gloo's."""
-    group, report = RankGroup(TIMEOUT_S), b"\1" * report_bytes * job.rank
+    answer = msgpack.encode(Sealed((b"", b"\1" * report_bytes * job.rank)))
+    group, sealed = RankGroup(TIMEOUT_S), msgpack.decode(answer, type=Sealed)
     kept: list[object] = []
     thread_s, process_s = time.thread_time(), time.process_time()
     for _ in range(1, NODES):
-        group.phase("committing", lambda: [(b"", report), ""], kept.append)
+        group.phase("committing", lambda: [sealed.part, sealed.warning], kept.append)
     own_s = time.thread_time() - thread_s
     return own_s, time.process_time() - process_s - own_s
