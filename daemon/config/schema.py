@@ -185,7 +185,10 @@ class Storage(Section, frozen=True):
     ] = "auto"
     rebuild: Annotated[
         Literal["each_step", "on_demand"],
-        _doc("When the files are updated: at 'each_step', or 'on_demand' when something reads them."),
+        _doc(
+            "When the files are updated: at 'each_step', or 'on_demand' when something reads them. On a head, where "
+            "init sets 'on_demand', it matters only if all ranks of a sharded trainer run there."
+        ),
     ] = "each_step"
     pending_share: Annotated[
         float,

@@ -249,9 +249,7 @@ class TrainerNode:
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
         replica = self._replica(stream)
-        options = self._config.stream.get(stream, Stream())
-        has_anchors = options.always_anchors and options.anchor_every
-        if len(grant.nodes) == 1 and not (has_anchors or self._config.keeps_replica(stream)):
+        if len(grant.nodes) == 1 and self._may_defer(stream):
             replica.rebuilds.defer()
         else:
             replica.rebuilds.want_files("the trainer has other nodes now")
@@ -264,6 +262,12 @@ class TrainerNode:
                 part.recovery.slot = await asyncio.to_thread(SlotParent, parent, layout.layout)
                 part.resources = held.pop_all()
         return part
+
+    def _may_defer(self, stream: str) -> bool:
+        """Return whether the configuration lets a head that runs all ranks leave its files behind."""
+        options = self._config.stream.get(stream, Stream())
+        needs_files = self._config.keeps_replica(stream) or (options.always_anchors and options.anchor_every)
+        return self._config.storage.rebuild == "on_demand" and not needs_files
 
     def _lost_race(self, stream: str) -> bool:
         """Return whether another publish became the child of the pending part's parent."""

@@ -40,6 +40,8 @@ async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):  
                         return
 
         publish(next(steps))
+        config = head.home / "config.toml"
+        config.write_text(config.read_text().replace("\n[storage]\n", '\n[storage]\nrebuild = "on_demand"\n'))
         switch(head, CURRENT)
         _, folder = leave_behind()
         pull = [*released_command(THIRD), "pull", "--stream", "qwen", "--out", root / "pulled", "--socket", socket]

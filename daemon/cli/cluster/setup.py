@@ -100,6 +100,7 @@ def init(
 
     storage = _storage(home, slot_dir, model_bytes, is_head=True)
     storage["baseline"] = "slot_dir" if slot_dir or is_on_volume(home.root) else "auto"
+    storage["rebuild"] = "on_demand"
     local = _local(socket, status_page)
     config = identity.init(
         home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir, mirror=mirror
@@ -269,6 +270,12 @@ def _storage(
     return settings
 
 
+def engine_rebuild(home: Home, config: Config) -> str:
+    """Return when a node rebuilds its files while an engine reads them. A head from `init` does so at each step."""
+    is_head = config.storage.baseline != "standby" and os.access(home.keys / "publisher.key", os.F_OK)
+    return "each_step" if is_head else config.storage.rebuild
+
+
 def _local(socket: Path | None, status_page: str | None) -> dict[str, object]:
     settings: dict[str, object] = {"socket": socket.expanduser().absolute()} if socket else {}
     return settings | {"tcp": status_page} if status_page else settings
@@ -291,7 +298,7 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool, how
         )
         return
     click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} {how} in {home.root}")
-    if config.storage.rebuild == "on_demand":
+    if engine_rebuild(home, config) == "on_demand":
         click.echo("it keeps one slot, and rebuilds its files only when something reads them")
     elif config.storage.slots == 1:
         click.echo("set storage.slots = 1, because two slots do not fit; updates are applied in place")

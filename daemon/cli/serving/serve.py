@@ -266,7 +266,7 @@ def _group(
     from ...serve.nodes.credentials import Credentials
 
     equal = {"--stream": gateway.stream, "--engine": gateway.engine, "--nnodes": str(count)}
-    equal["storage.rebuild"] = config.storage.rebuild
+    equal["storage.rebuild"] = setup.engine_rebuild(home, config)
     return GroupSettings(port=port, credentials=Credentials(home), settings=equal, token=token)
 
 

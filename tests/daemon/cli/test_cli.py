@@ -21,6 +21,7 @@ from daemon.nodes import free_port
 
 from patchswarm.daemon import errors
 from patchswarm.daemon.cli import app, console
+from patchswarm.daemon.cli.cluster.setup import engine_rebuild
 from patchswarm.daemon.client.errors import UnknownStreamError
 from patchswarm.daemon.client.schemas import Progress
 from patchswarm.daemon.config.home import Home
@@ -47,7 +48,9 @@ def test_a_new_head_may_use_ram_unless_its_slots_have_a_place(run, tmp_path, mon
     monkeypatch.setattr("patchswarm.daemon.config.sizing.is_on_volume", lambda _: place == "volume")
     given = ("--slot-dir", str(tmp_path / "slots")) if place == "slot dir" else ()
     run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}", *given, home=tmp_path / "new")
-    assert Config.load(Home.at(tmp_path / "new")).storage.baseline == baseline
+    config = Config.load(home := Home.at(tmp_path / "new"))
+    assert (config.storage.baseline, config.storage.rebuild, config.storage.slots) == (baseline, "on_demand", 2)
+    assert engine_rebuild(home, config) == "each_step"
 
 
 @pytest.mark.parametrize("folder", ["a%20b", "missing"])

@@ -4,7 +4,9 @@ from daemon_simulator import experiments
 from daemon_simulator.machine import Machine, Role
 from daemon_simulator.scenario import STREAM
 
-from .stage import Engine, Reader, drill
+from patchswarm.daemon.client import calls
+
+from .stage import Engine, Reader, drill, fill_disk
 
 
 def leave_behind(s, steps=3):
@@ -19,6 +21,7 @@ def leave_behind(s, steps=3):
 def readers_on_one_machine_get_files(s):
     version = leave_behind(s)
     assert s.head.status().files is None  # or a gateway would ask for relative deltas
+    assert s.call(s.head, "_ask", calls.backlog(STREAM, None)).start.version == version  # or load the old files first
     assert s.call(s.head, "wait", STREAM, version, 0).path, "the version has no files"
     engine = Engine(s, s.head, version, is_relative=False)
     for _ in range(2):
@@ -114,3 +117,59 @@ def the_share_replaces_a_damaged_pending_step(s):
     s.damage(s.head, [max(set(s.head.home.glob("chunks/??/*")) - before, key=lambda path: path.stat().st_size)])
     s.expect(s.head, version, 150)
     experiments.check_promise(s.fleet, s.trainer)
+
+
+@drill()
+def a_damaged_pending_step_and_a_lost_share_do_not_end_the_run(s):
+    leave_behind(s)
+    before = set(s.head.home.glob("chunks/??/*"))
+    s.publish(share=0.3)
+    s.damage(s.head, [max(set(s.head.home.glob("chunks/??/*")) - before, key=lambda path: path.stat().st_size)])
+    s.reboot(s.head)
+    s.expect(s.head, version := s.publish(share=0.03))
+    s.expect(s.host(), version)
+    leave_behind(s)
+
+
+@drill()
+def one_machine_keeps_its_pending_steps_on_a_full_disk_and_cannot_leave(s):
+    version = leave_behind(s)
+    assert not s.leaves(s.head)
+    fill_disk(s.head)
+    assert not s.try_to_publish(0.6)
+    assert s.read(s.head) in {0, version}
+    s.cut_power(s.head)
+    s.fleet.heal()
+    s.expect(s.head, version)
+    s.expect(s.head, s.publish(share=0.03))
+
+
+@drill(has_mirror=True)
+def barriers_monitors_hosts_and_backups_rebuild_nothing_on_one_machine(s):
+    def scrape(client):
+        with client._address.exchange("GET", "/metrics", timeout_s=5) as response:
+            return response.read().decode()
+
+    leave_behind(s)
+    slots = set(s.head.home.glob(f"slots/{STREAM}/v*"))
+    host = s.host()
+    for _ in range(2):
+        s.call(s.head, "wait_fleet", STREAM, version := s.publish(), hosts=1, until="committed")
+        s.call(s.head, "versions", STREAM)
+        s.call(s.head, "sums", STREAM)
+        assert f'patchswarm_proven{{stream="{STREAM}"}} 1.0' in s.head.ask(scrape)
+        s.fleet.back_up()
+        s.sleep(2)
+    assert s.read(host) == version
+    assert slots
+    assert set(s.head.home.glob(f"slots/{STREAM}/v*")) == slots
+
+
+@drill("home_of_a_release", 'rebuild = "on_demand"', "")
+@drill("keep_replica", f"[stream.{STREAM}]\n", f"[stream.{STREAM}]\nkeep_replica = true\n")
+def one_machine_can_have_files_at_every_step(s, old, new):
+    version = leave_behind(s)
+    s.reconfigure(s.head, old, new)
+    s.expect(s.head, version)
+    s.publish(3)
+    assert s.head.status().current.path
