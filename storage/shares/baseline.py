@@ -9,10 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import threading
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import islice, repeat
 from pathlib import Path
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 import numpy as np
@@ -31,6 +33,9 @@ from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 1 << 18
 """These map 1 TiB with 2 GiB of page tables. Linux's default vm.max_map_count leaves room for 160 GiB."""
+_RESERVED: Final[WeakKeyDictionary[Baseline, int]] = WeakKeyDictionary()
+"""How many batches each stream's share may keep mapped, including those that it has yet to map."""
+_RESERVING: Final = threading.Lock()
 _CHECKSUM_BYTES: Final = 16
 _SCRATCH: Final = "scratch"
 _ARRAY_OF_THREE: Final = b"\x93"  # in MessagePack
@@ -222,8 +227,17 @@ class Baseline:
         return key in self._checksums
 
     def keeps_mapped(self, batches: int) -> bool:
-        """Return whether so many batches can stay mapped from step to step. The others are mapped for one chunk."""
-        return batches <= min(_KEPT_MAPPINGS, len(self._mapped) + max(spare_mappings(), 0))
+        """Reserve mappings that last from step to step for so many batches, and return whether there are enough.
+
+        Other batches are mapped for one chunk.
+        """
+        with _RESERVING:
+            if batches > _RESERVED.get(self, 0):
+                owed = sum(max(count - len(each._mapped), 0) for each, count in _RESERVED.items() if each is not self)  # noqa: SLF001
+                if batches > min(_KEPT_MAPPINGS, len(self._mapped) + max(spare_mappings() - owed, 0)):
+                    return False
+                _RESERVED[self] = batches
+            return True
 
     def has_sums(self, key: str) -> bool:
         """Return whether the element sums of a batch in the parent version are known."""
@@ -294,6 +308,8 @@ class Baseline:
     def destroy(self) -> None:
         """Delete everything."""
         self._mapped, self._addresses, self.pending, self.committed = {}, {}, State(), State()
+        with _RESERVING:
+            _RESERVED.pop(self, None)
         self.place.free()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)

@@ -230,6 +230,7 @@ def test_batches_beyond_the_kept_mappings_are_encoded_in_place(tmp_path, monkeyp
 def test_batches_stay_mapped_as_far_as_the_limit_of_the_process_allows(tmp_path, monkeypatch, limit, again):
     monkeypatch.setattr(memory_map, "mapping_limit", lambda: limit)
     monkeypatch.setattr(memory_map, "_LIVE", type(memory_map._LIVE)())
+    monkeypatch.setattr("patchswarm.storage.shares.baseline._RESERVED", {})
     rows, made = Rows(tmp_path), []
     rows.encode(rows.first, b"one")
     monkeypatch.setattr(
@@ -238,6 +239,14 @@ def test_batches_stay_mapped_as_far_as_the_limit_of_the_process_allows(tmp_path,
     rows.encode(rows.second, b"one")
     assert (len(made), rows.baseline.keeps_mapped(8)) == (again, not again)
     assert np.array_equal(rows.patched(), rows.second)
+
+
+def test_two_streams_cannot_count_on_the_same_mappings(tmp_path, monkeypatch):
+    monkeypatch.setattr("patchswarm.storage.shares.baseline.spare_mappings", lambda: 10)
+    monkeypatch.setattr("patchswarm.storage.shares.baseline._RESERVED", {})
+    one, other = Rows(tmp_path / "one").baseline, Rows(tmp_path / "other").baseline
+    assert [one.keeps_mapped(8), other.keeps_mapped(8), other.keeps_mapped(2)] == [True, False, True]
+    assert one.keeps_mapped(8)
 
 
 @pytest.mark.parametrize("chunks", [1, 2])
