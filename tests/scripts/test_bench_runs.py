@@ -205,11 +205,12 @@ STEP_RUNS = {
         f"--no-gil --size-mib 16 --against {ROOT}",
         {"step", "on_read", "threads = 2", "step at 1.00%", "catch-up", "this checkout at 1%"},
     ),
-    "gil,sharded,terabyte,project": (
+    "gil,sharded,terabyte,trainer,project": (
         "--size-mib 64 --layers 7",
         {"gil", "sharded", "sharded on_read", "terabyte", "projection"},
     ),
     "disk,large": ("--disk-mib 16 --cycle-steps 2 --large-gib 0.04", {"disk, each_step", "disk, on_demand", "large"}),
+    "one-machine,background,join": ("--disk-mib 16", set(step.CASES)),
 }
 
 
@@ -226,5 +227,7 @@ def test_step(run, monkeypatch, rows):
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
     monkeypatch.setattr(measurement, "LAYER", Moe(1, experts=2, hidden=256, inner=128))
+    # The runs of bench_models and bench_sharded cover these two measurements.
+    monkeypatch.setattr(step.trainer_side, "of_ranks", lambda _: {"plan": 0.0, "columns": 0.0})
     arguments, titles = STEP_RUNS[rows]
     assert titles <= run("benchmarks.step.__main__", f"--only {rows} --steps 1 {arguments}").keys()
