@@ -168,7 +168,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
     Args:
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
         publish_options: Keyword arguments of PatchswarmCallback, except `every_steps`. `dtype` defaults to "auto".
-            Without `blocking`, steps are published in the background if a turn may lag and RAM has room.
+            With `blocking` set to "auto", steps are published in the background if a turn may lag and RAM has room.
         max_lag: A turn may start on weights this many versions behind the trainer's, but at most `args.max_staleness`.
         served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
@@ -200,11 +200,13 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
     ) -> None:
         _check_settings(self.loop_cls, args, max_lag, kwargs.get("callbacks") or ())
         options: dict[str, Any] = {"dtype": "auto", "engine_settings": engine_settings, **(publish_options or {})}
+        self._chooses_mode = options.get("blocking") == "auto"
+        if self._chooses_mode:
+            del options["blocking"]
         self._publish = PatchswarmCallback(stream, every_steps=args.weight_sync_steps, **options)
         self._publish._settings_of = partial(engine_settings_of, sampling_mask=args.top_k > 0)  # noqa: SLF001
         self.publisher = self._publish.publisher
         self._blocking = options.get("blocking", True)
-        self._chooses_mode = "blocking" not in options
         self._has_published = False
         self._versions: deque[int] = deque(maxlen=args.max_staleness + 1)
         self._counting = threading.RLock()

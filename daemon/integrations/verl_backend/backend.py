@@ -133,7 +133,7 @@ class FleetReplica(RolloutReplica):
         if not earlier:
             Endpoint.of(self.options.endpoint, None, self.options.ca_file, self.options.timeout_s).checked()
         # Ray ends the workers with the job, so the last publish must not run in the background.
-        if (blocking := self.options.blocking) is None:  # `_finish` can end only a trainer that is an actor
+        if (blocking := self.options.blocking) == "auto":  # `_finish` can end only a trainer that is an actor
             blocking = not (self._is_async and self._last_step and ray.get_runtime_context().get_actor_id())
         blocks = blocking or not earlier or step == self._last_step
         trainer = None if blocks else ray.get_runtime_context().current_actor

@@ -23,7 +23,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     model: str | None = None
     ca_file: str | None = None
     max_lag: Annotated[int, msgspec.Meta(ge=0)] = 0
-    blocking: bool | None = None
+    blocking: bool | Literal["auto"] = True
     timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 1800.0
 
     dtype: str | None = "auto"

@@ -185,6 +185,7 @@ class AsyncRun(_ToolRun):
             return FleetAsyncGRPOTrainer(
                 args=config,
                 stream=self._publisher,
+                publish_options={"blocking": "auto"},
                 engine_settings=True,
                 **arguments,
             )

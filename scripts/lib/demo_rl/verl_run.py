@@ -50,7 +50,7 @@ _CPU: Final = f"""
 """
 _ASYNC: Final = f"""
     trainer.v1.trainer_mode=separate_async {ROLLOUT}.nnodes=1 {ROLLOUT}.checkpoint_engine.backend=patchswarm_fleet
-    trainer.v1.separate_async.parameter_sync_step=2
+    +{ROLLOUT}.engine_kwargs.patchswarm.blocking=auto trainer.v1.separate_async.parameter_sync_step=2
     trainer.v1.sampler.max_off_policy_threshold={STALENESS_LIMIT} trainer.v1.separate_async.num_warmup_batches=2
     data.train_batch_size=4 data.max_response_length=80 actor_rollout_ref.actor.optim.lr=1e-5
     {ROLLOUT}.enable_rollout_routing_replay=True {ROLLOUT}.moe_load_balance_metrics_interval=1

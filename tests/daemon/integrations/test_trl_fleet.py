@@ -363,7 +363,7 @@ def test_async_steps_are_published_in_the_background_if_that_helps_and_fits(
     monkeypatch.delenv("PATCHSWARM_STAGING")
     monkeypatch.setattr("patchswarm.daemon.trainer.staging.root_of", lambda _: tmp_path / "staging")
     monkeypatch.setattr("patchswarm.daemon.trainer.host_copy.free_memory_bytes", lambda: free_bytes)
-    trainer = async_trainer(model, tmp_path, None, max_lag=lag)
+    trainer = async_trainer(model, tmp_path, None, max_lag=lag, publish_options={"blocking": "auto"})
     assert [sync(trainer, step) for step in (0, 1)] == [(1, 1), (2, 2)]
     assert (trainer._publish._pending is None) == blocks
     for step, event in enumerate(("on_save", "on_train_end"), 2):  # before any other callback gets the event

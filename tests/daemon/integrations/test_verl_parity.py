@@ -309,7 +309,11 @@ async def test_an_updates_metrics_reach_verls_logger_although_its_trainer_drops_
 
 @pytest.mark.parametrize(
     ("mode", "options", "is_background"),
-    [("sync", {}, False), ("colocate_async", {}, True), ("separate_async", {"blocking": True}, False)],
+    [
+        ("sync", {"blocking": "auto"}, False),
+        ("colocate_async", {"blocking": "auto"}, True),
+        ("separate_async", {}, False),
+    ],
 )
 async def test_asynchronous_modes_publish_in_the_background_and_wait_at_the_end(
     pair, monkeypatch, mode, options, is_background
