@@ -68,6 +68,12 @@ class CatchUp:
         self._behind_until_s = 0.0
         self._was_read = False
         self.held: Sequence[HeldVersion] = ()
+        self._released: list[HeldVersion] = []  # since the last call of `needed`
+
+    def hold(self, versions: Sequence[HeldVersion]) -> None:
+        """Replace the held versions. The engine of one that is released still needs the steps after it."""
+        self._released = [*self._released, *(each for each in self.held if each not in versions)][-_MAX_READERS:]
+        self.held = versions
 
     def asked(
         self, start: Order, end: Order, rest: Sequence[Transition], model_bytes: int, read: Collection[Order]
@@ -86,8 +92,9 @@ class CatchUp:
     def needed(self, stored: Sequence[Transition], read: Collection[Order]) -> tuple[set[Order], list[Transition]]:
         """Return the versions that readers hold, and the steps after the oldest of them."""
         now_s = time.monotonic()
-        linked = {name for each in stored for name in (each.source, each.target)} if self.held else set()
-        read = {*read, *(each.order for each in self.held if each.manifest in linked)}  # so that deltas lead on
+        holds, self._released = [*self.held, *self._released], []
+        linked = {name for each in stored for name in (each.source, each.target)} if holds else set()
+        read = {*read, *(each.order for each in holds if each.manifest in linked)}  # so that deltas lead on
         for version in read:  # an engine's first load follows no request
             self._readers.setdefault(version, _Reader(version, version, now_s))
         steps = [each for each in stored if each.kind is Route.STEP]

@@ -274,11 +274,12 @@ class StreamHolds:
             await self.copies.keep_only({one for each in records.values() for one in (each.target, each.copy) if one})
 
     def _tell_retention(self) -> None:
-        held = self._replica.rebuilds.catch_up.held = [
+        held = [
             HeldVersion(each.target.order, each.target.manifest, each.copy.order if each.copy else None)
             for each in self._records.values()
             if each.target and (each.copy or not self._is_left_behind(each.target))
         ]
+        self._replica.rebuilds.catch_up.hold(held)
         self._synced = {name: step for name, step in self._synced.items() if any(each.needs(step) for each in held)}
 
     def _is_left_behind(self, target: VersionId) -> bool:

@@ -66,7 +66,7 @@ async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_
     steps = [models.write_step(checkpoints.final, tmp_path / f"step-{seed}", seed=seed) for seed in (4, 5, 6)]
     for count, step in enumerate(steps[:2], 2):
         split(step, count)
-    for step in (*steps, checkpoints.first):  # the delta check needs the files, once for each kind of delta
+    for step in (*steps, checkpoints.first):  # each kind of delta is checked once
         assert (await rig.update(step)).method == "delta"
     before, version = slot_files(member), rig.gateway.status.applied.version + STEPS
     assert before

@@ -74,3 +74,12 @@ def test_only_a_reader_that_is_far_behind_holds_the_slot():
     assert not tracker.holds_slot(is_read=False)
     tracker.asked((1, 1), (1, 2), steps(3, 7), MODEL_BYTES, ())
     assert tracker.holds_slot(is_read=False)
+
+
+def test_a_hold_that_ends_before_retention_has_seen_it_keeps_the_steps_that_lead_on(clock):
+    tracker = CatchUp()
+    tracker.hold([catch_up.HeldVersion((1, 2), b"2", None)])
+    tracker.hold([])
+    assert kept(tracker) == ([2], 3)
+    clock.now_s += catch_up.PATIENCE_S
+    assert kept(tracker) == ([], None)
