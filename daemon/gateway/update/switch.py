@@ -123,7 +123,9 @@ class VersionSwitch:
                     raise PutOffError
                 may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
-                if not await self.turns.begin_reload(version, self._reloaded_share(plan), self.drain_s):
+                # A sample that fails is followed by a full reload in the same pause, on every equal engine.
+                share = 1.0 if plan.check else self._reloaded_share(plan)
+                if not await self.turns.begin_reload(version, share, self.drain_s):
                     raise PutOffError
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
                     load, plan, loads, later = await self._load(version, ready, plan, lease, holds)

@@ -24,6 +24,7 @@ from patchswarm.daemon.engines.placement.module_state import fingerprints
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.protocol.gossip.turns import ReloadTimes
 
 LAYERS, MIDDLE, LAST = 20, 7, 19
 
@@ -243,7 +244,8 @@ async def test_requests_wait_through_the_rebuild_after_a_failed_sample(deep, mon
             yield lease
 
     await deep.begin(closure)
-    rebuilt = asyncio.Event()
+    rebuilt, shares = asyncio.Event(), []
+    monkeypatch.setattr(ReloadTimes, "expected_s", lambda _, share, *__: shares.append(share) or 0)
     monkeypatch.setattr(Group, "holding", holding)
     await deep.publish(2)
     status = await deep.gateway.until(lambda status: status.awaits_files)
@@ -251,6 +253,7 @@ async def test_requests_wait_through_the_rebuild_after_a_failed_sample(deep, mon
     request = asyncio.create_task(deep.gateway.ask("/v1/completions", {"model": "model", "prompt": "a"}))
     rebuilt.set()
     assert ((await request).status, (await deep.serving(2)).loads) == (200, 2)
+    assert shares == [1], "the sample asked for a turn as a full reload does"
 
 
 @pytest.mark.extended
