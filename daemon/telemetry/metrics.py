@@ -102,8 +102,10 @@ class Metrics:
             head.add_metric([stream], header.version if header else 0)
             lag.add_metric([stream], behind.versions)
             lag_s.add_metric([stream], behind.seconds)
-            files = replica.pending.base() if replica.pending.steps else current  # or the alert would never end
-            proven.add_metric([stream], float(bool(files and files.proven and not files.withdrawn)))
+            is_proven = bool(current and current.proven)
+            if replica.pending.steps and (files := replica.pending.base()):  # a pending version is never proven
+                is_proven = files.proven and not files.withdrawn
+            proven.add_metric([stream], float(is_proven))
             failed.add_metric([stream], replica.failures.last.at if replica.failures.last else 0)
         yield from (version, head, lag, lag_s, proven, failed)
 
