@@ -187,7 +187,7 @@ class UnknownTensorError(LocalError):
     slug = "unknown-tensor"
     title = "No such tensor in this version"
     status = 404
-    remedy = "GET …/tensors lists the version's tensors"
+    remedy = "GET …/versions/{version}/tensors lists the version's tensors"
     exit = Exit.NOT_FOUND
 
 

@@ -99,7 +99,7 @@ class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
 class ExcerptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Body of POST …/excerpt."""
 
-    manifest: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})+$", max_length=64)]
+    manifest: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
     tensors: list[str]
 
 

@@ -80,7 +80,7 @@ class PatchSupply:
         def left() -> int:
             states = self._states(each for each in driver.swarm.gossip.routes(stream) if each.target == manifest)
             if following is None or not states:
-                raise NotRetainedError(f"a version of {stream} is no longer announced")
+                raise NotRetainedError(f"that version of {stream} is unknown, or is no longer announced")
             if manifest not in following.metadata_of:
                 added.add(manifest)
                 driver.want_metadata(stream, following.metadata_of | added)

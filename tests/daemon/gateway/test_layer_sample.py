@@ -349,7 +349,7 @@ async def test_an_excerpt_is_verified_shared_and_refused_with_a_cause(deep, monk
     for *arguments, cause in [
         (manifest, ["head"], "no tensor 'head'"),
         ("00" * 32, names, "no longer announced"),
-        ("two", names, "manifest"),
+        (manifest[:10], names, "manifest"),
         (manifest, names, "cannot spare 256"),
     ]:
         with pytest.raises(LocalError, match=cause):
