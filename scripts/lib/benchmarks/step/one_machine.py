@@ -48,7 +48,7 @@ def run(setup: Setup, steps: int) -> Figures:
             return daemon.written_bytes() / model.size_bytes, daemon.read().cpu_s * 2**30 / model.size_bytes
 
         def used_since(before: tuple[float, float], count: int = 1) -> list[float]:
-            return [(late - early) / count for early, late in zip(before, used(), strict=True)]
+            return [(late - early) / max(count, 1) for early, late in zip(before, used(), strict=True)]
 
         def publish(count: int) -> list[float]:
             before = used()
