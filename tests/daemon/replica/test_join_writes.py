@@ -57,11 +57,10 @@ async def pair(root, monkeypatch):
         yield pair
 
 
-@pytest.mark.extended_after(1)
-@pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
-async def test_a_snapshot_and_its_steps_are_written_once(pair, monkeypatch, rebuild):
+async def test_a_snapshot_and_its_steps_are_written_once(pair, monkeypatch):
+    """Only a host that rebuilds on demand waits for the steps. Another's writes depend on when they arrive."""
     written = Writeback(monkeypatch)
-    async with member_of(pair.head, pair.root, rebuild=rebuild) as host:
+    async with member_of(pair.head, pair.root, rebuild="on_demand") as host:
         slot = await host.committed(STREAM, LATEST)
         assert files_of(slot.path) == pair.truth[LATEST]
         written.look(slot.path, slot.layout)

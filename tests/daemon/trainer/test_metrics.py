@@ -113,7 +113,8 @@ def test_a_logger_combines_the_values_of_other_processes(run):
 
 async def test_a_publisher_measures_its_own_calls(run, tmp_path):
     def train(client):
-        publisher, weights = Publisher("qwen", client=client), {"w": np.ones(1000, np.float32)}
+        publisher = Publisher("qwen", client=client, staging=tmp_path / "staging")  # so both calls use `client.publish`
+        weights = {"w": np.ones(1000, np.float32)}
 
         def serve(version):
             served = ServedVersion(epoch=publisher.last.epoch, version=version)
