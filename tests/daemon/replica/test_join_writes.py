@@ -91,7 +91,9 @@ async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
 async def test_the_buffer_stays_within_half_of_the_memory_limit(pair, monkeypatch, blocks):
     sizes, start = [], WriteBuffer.__init__
     monkeypatch.setattr(WriteBuffer, "__init__", lambda *given, **rest: sizes.append(given[2]) or start(*given, **rest))
-    async with member_of(pair.head, pair.root, memory_limit=2 * max(blocks, 1) * BLOCK_BYTES) as host:
+    async with member_of(
+        pair.head, pair.root, rebuild="on_demand", memory_limit=2 * max(blocks, 1) * BLOCK_BYTES
+    ) as host:
         assert files_of((await host.committed(STREAM, LATEST)).path) == pair.truth[LATEST]
     assert set(sizes) == {blocks * BLOCK_BYTES}
 
