@@ -118,7 +118,7 @@ async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(
         apply(self, number, piece)
 
     monkeypatch.setattr(SinglePass, "_apply", failing)
-    async with member_of(pair.head, pair.root) as pair.host:
+    async with member_of(pair.head, pair.root, rebuild="on_demand") as pair.host:
         pair.service = pair.host.node.service
         assert await pair.service.wait(STREAM, LATEST, 60)
         assert await pair.read() == LATEST
