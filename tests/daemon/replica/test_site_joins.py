@@ -92,7 +92,9 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
     await run.begin(3500 if bands == 4 else 2000, bands)
     neighbors = [await run.add(name, rebuild) for name in "xy"]
     await run.reaches(*neighbors)
-    assert across_sites(*neighbors) < 1.1 * size_of(run.head.driver.swarm.gossip.routes("s")[0])
+    # The snapshot has only a few chunks, and the endgame may request one of them twice.
+    assert across_sites(*neighbors) < 1.5 * size_of(run.head.driver.swarm.gossip.routes("s")[0])
+    run.written.clear()  # the later neighbor may have copied the earlier one's blocks
     await run.step(*neighbors)
     await run.check(neighbors[0])
     await run.step(*neighbors)
