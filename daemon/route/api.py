@@ -75,7 +75,7 @@ class FleetApi:
     """The router's own routes, and the state that keeps a host that missed a call from getting requests.
 
     `gateways` returns every reachable gateway that is not held, by its ID. `resync` returns once the router's list
-    reflects `admits`. `redial` waits for lost tunnels, and returns whether an unanswered call should be repeated.
+    reflects `admits`. See `FanOut` for `redial` and `recheck`.
     """
 
     def __init__(
@@ -88,6 +88,7 @@ class FleetApi:
         tls: bool = False,
         caller: Caller | None = None,
         redial: Callable[[], Awaitable[bool]] | None = None,
+        recheck: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._gateways = gateways
         self._resync = resync
@@ -95,7 +96,7 @@ class FleetApi:
         self._stream = stream
         self._scheme = "https" if tls else "http"
         caller = caller or Caller(stream)
-        self.fan_out = FanOut(gateways, ca_file, caller, redial)
+        self.fan_out = FanOut(gateways, ca_file, caller, redial, recheck)
         self._pause = FleetPause(gateways, self.fan_out, caller)
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
@@ -222,6 +223,7 @@ class FleetApi:
 
     async def _check_weights(self, request: web.Request) -> web.Response:
         """Pass if most gateways with a snapshot confirm it. A bad export fails on all, and two outvote a liar."""
+        await self.fan_out.recheck()
         listed = {name for name, each in self._gateways().items() if each.listed}
         replies = await self.fan_out.long_command(request)
         failed = {name: each for name, each in replies.refused.items() if each.status == _CHECK_FAILED}

@@ -149,6 +149,7 @@ class FanOut:
     """Sends a caller's request, with the caller's own credentials, to every reachable gateway.
 
     A command or an update that none answers is repeated once if `redial`, which waits for lost tunnels, returns True.
+    Each begins with `recheck`, which brings `listed` up to date.
     """
 
     def __init__(
@@ -157,8 +158,10 @@ class FanOut:
         ca_file: Path | None,
         caller: Caller,
         redial: Callable[[], Awaitable[bool]] | None = None,
+        recheck: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._redial = redial
+        self.recheck: Callable[[], Awaitable[None]] = recheck or (lambda: asyncio.sleep(0))
         self._caller = caller
         self._gateways = gateways
         self._session: aiohttp.ClientSession | None = None
@@ -212,9 +215,11 @@ class FanOut:
         unlisted_s: float,
         patience: float = 0.0,
     ) -> Replies:
+        await self.recheck()
         gather = partial(self._gather, request, request.raw_path, headers, confirmed)
         replies = await gather(unlisted_s=unlisted_s, patience=patience)
         if not (replies.accepted or replies.refused) and self._redial and await self._redial():
+            await self.recheck()
             return await gather(unlisted_s=unlisted_s, patience=patience)
         return replies
 

@@ -42,12 +42,13 @@ from .outages import Outages
 from .placement import Placement
 from .readiness import Readiness
 from .steering import Steering
-from .workers import AddressFilter, Worker, WorkerSelector
+from .workers import AddressFilter, Gateway, Worker, WorkerSelector
 
 _log: Final = structlog.get_logger(__name__)
 
 SYNC_S: Final = 0.25
 _POLL_S: Final = 0.05
+_RECHECK_S: Final = 1.0
 _RELEASE_S: Final = 10.0
 _REUSE_S: Final = 1.0
 """How long a client may take to send its next request on a connection that it could not be told to close."""
@@ -66,8 +67,10 @@ class _Syncer:
         self._tunnels = Tunnels()
         self._workers: set[Worker] = set()
         self._up: set[Worker] = set()
+        self._rechecked: set[Worker] = set()  # the workers that were up at a call since the last sync
         self._failures: dict[str, str] = {}
         self._syncing = asyncio.Lock()
+        self._rechecking = asyncio.Lock()
         self._fleet: FleetStatus | None = None
         self._steering = Steering()
         self._readiness = Readiness()
@@ -85,6 +88,7 @@ class _Syncer:
             tls=tls,
             caller=self._caller,
             redial=self.outages.redial,
+            recheck=self._recheck,
         )
         self._holds = Holds(stream, selector, self.api.fan_out, self.sync)
         self._placement = Placement(stream, selector, self.api.fan_out, self._holds)
@@ -92,7 +96,7 @@ class _Syncer:
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
         if self.router not in (None, router):  # a successor has no servers or counters yet
-            self._steering = Steering()
+            self._steering, self._rechecked = Steering(), set()
             for gateway in self._selector.gateways:
                 gateway.working = set()
         self.router = router
@@ -122,12 +126,13 @@ class _Syncer:
                 answers = False
                 with self._warning("server list not updated"):
                     await self.router.name_router(self._caller.headers)
-                    answers = True
+                    answers, outdated = True, self._rechecked
                     fleet, up = await self._client.fleet(self.stream), await self.router.up(self._workers)
                     for worker in up - self._up:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
                     self._fleet, self._up = fleet, up
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
+                    outdated.clear()  # a call during this sync has made another set, which stays
                     self._holds.note(fleet)
                     await self._send_list(self.router)
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
@@ -150,6 +155,16 @@ class _Syncer:
                     raise
                 self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
             self.outages.note(self._selector.gateways, registered)
+
+    async def _recheck(self) -> None:
+        """HAProxy uses a gateway as soon as it passes a check. A sync would show that too, but it needs the daemon."""
+        if self.router is not None:
+            with contextlib.suppress(RouterError, TimeoutError):  # the call goes on with what the last sync found
+                async with asyncio.timeout(_RECHECK_S), self._rechecking:
+                    self._rechecked = await self.router.up(self._workers)
+
+    def _is_up(self, gateway: Gateway) -> bool:
+        return bool(gateway.working) or not self._rechecked.isdisjoint(gateway.paths)
 
     async def _send_list(self, router: Haproxy) -> None:
         listed = {each.id for each in self._selector.gateways if each.listed}
@@ -201,11 +216,11 @@ class _Syncer:
         """Return the gateways that fleet-wide calls go to, or else those that a hold keeps out of them."""
         return {
             each.id: Target(
-                worker=worker,
-                listed=each.listed and each.ready and bool(each.working),
+                worker=next((path for path in each.paths if path in self._rechecked), worker),
+                listed=each.listed and each.ready and self._is_up(each),
                 serving=each.serving,
                 node=each.node,
-                kept=each.is_kept and bool(each.working),
+                kept=each.is_kept and self._is_up(each),
             )
             for each in self._selector.gateways
             if (worker := each.worker) and held == (each.held_at is not None and not each.is_kept)

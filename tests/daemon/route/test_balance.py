@@ -210,7 +210,7 @@ async def test_a_gateway_sees_the_session_of_a_custom_header():
 
 async def test_only_calls_that_abort_empty_the_queue():
     syncer = _Syncer(Mock(socket=None), "qwen", Mock(me="", gateways=[]), None)
-    syncer.router, syncer._steering = Mock(), AsyncMock()
+    syncer.router, syncer._steering = AsyncMock(), AsyncMock()
     syncer.extend(app := syncer.api.application())
     async with test_utils.TestClient(test_utils.TestServer(app)) as client:
         for path, body, releases in (

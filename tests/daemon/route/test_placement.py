@@ -6,6 +6,7 @@ import gzip
 import json
 import uuid
 from types import SimpleNamespace
+from unittest import mock
 
 import aiohttp
 import pytest
@@ -18,10 +19,11 @@ from local_fleet import free_port
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
+from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.errors import EngineSettingsError
 from patchswarm.daemon.gateway.version_policy import Staleness
-from patchswarm.daemon.route import fan_out, forwarding, haproxy, placement
+from patchswarm.daemon.route import fan_out, forwarding, haproxy, main, placement
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -292,6 +294,25 @@ async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit
     await until(lambda: fresh.updater.state.holds and lagging.updater.state.holds)
     await router.using(2, kept=limit == "router")
     await lagging.engine.allow(None)
+    assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
+
+
+async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, monkeypatch):
+    busy, idle = [await fleet.join(wait_on_update_calls=True) for _ in range(2)]
+    await (router := await fleet.router()).using(2)
+    monkeypatch.setattr(fan_out, "UNLISTED_S", 0)
+    monkeypatch.setattr(main, "_RECHECK_S", 60)
+    monkeypatch.setattr(AsyncClient, "fleet", mock.AsyncMock(side_effect=UnavailableError("the daemon is down")))
+    await router.using(2)  # a sync that was under way has ended by now
+    for each in router.selector.gateways:
+        each.working.clear()
+    await busy.engine.allow(0)
+    running = asyncio.create_task(complete(busy))
+    await busy.engine.until(lambda: busy.engine.running)
+    pausing = asyncio.create_task(router.ask("/pause?mode=wait", {}))
+    await until(lambda: idle.updater.state.holds and busy.updater.state.holds)
+    await router.using(2)
+    await busy.engine.allow(None)
     assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
