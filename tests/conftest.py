@@ -13,7 +13,7 @@ from collections import Counter
 import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import settings
-from support import forking, no_sync
+from support import forking, jitter, no_sync
 from support.logs import logging_restored
 
 LONG_FIRST = (
@@ -41,6 +41,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser):
     parser.addoption("--real-start", action="store_true", help="start every command and daemon without the fork server")
+    parser.addoption("--jitter", metavar="SEED", help="delay threads and event loops at random, to expose races")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -53,6 +54,9 @@ def pytest_runtest_protocol(item):
             patch.setattr(forking.Popen, "preload", marker.args)
         if not (item.get_closest_marker("real_sync") or item.get_closest_marker("extended")):
             no_sync.apply(patch.setattr)
+        if seed := item.config.getoption("--jitter"):
+            patch.setattr(forking.Popen, "jitter", f"{seed} {item.nodeid}")
+            jitter.apply(forking.Popen.jitter, patch.setattr)
         return (yield)
 
 

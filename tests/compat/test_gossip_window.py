@@ -5,9 +5,10 @@ from collections import Counter
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.single import Single, until
+from daemon.single import Single
 from support.checkpoints import files_of
 from support.released import FIFTH, released_command
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config

@@ -8,10 +8,10 @@ import pytest
 from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said, set_mirror
 from daemon.sharded.conftest import configure
-from daemon.single import until
 from local_fleet import COMMAND, Node
 from support.checkpoints import files_of, model, stepped, write
 from support.released import FIRST, RELEASES, released_command
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.replica.building.patch_reader import chunk_readers

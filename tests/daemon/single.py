@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -42,7 +43,7 @@ class Single:
     async def publish(self, stream, directory, **options):
         return await self.node.publisher.publish(stream, directory, lambda *_: None, **options)
 
-    async def committed(self, stream, version, within_s=60.0):
+    async def committed(self, stream, version, within_s=PATIENCE_S):
         """Wait until a version is committed here; its slot."""
         await until(lambda: stream in self.node.replicas, within_s)
         replica = self.node.replicas[stream]
@@ -78,13 +79,6 @@ class Single:
         finally:
             self.driver.peers.chunk_io._threads.join()  # as the end of a process does; they may be storing a chunk
             self.catalog.close()
-
-
-async def until(condition, within_s=60.0):
-    """Wait for what no event tells of: files that a thread deletes, what another daemon has heard."""
-    async with asyncio.timeout(within_s):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 @contextlib.asynccontextmanager

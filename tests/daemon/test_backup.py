@@ -8,9 +8,10 @@ import tarfile
 
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, until
+from daemon.single import Single
 from local_fleet import Node, free_port
 from support.checkpoints import model, write
+from support.timing import until
 
 from patchswarm.daemon.admin import backup, relocation
 from patchswarm.daemon.client.client import Client

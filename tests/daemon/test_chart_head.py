@@ -12,8 +12,9 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from daemon.nodes import free_port, make_head
-from daemon.single import Single, short_path, until
+from daemon.single import Single, short_path
 from support.secrets_server import SecretsServer
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config import schema

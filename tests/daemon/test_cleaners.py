@@ -11,9 +11,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, until
+from daemon.single import Single
 from support.cleaner import clean
 from support.ram import use_as_ram
+from support.timing import until
 
 from patchswarm.daemon.cli.weights.train import _is_usable
 from patchswarm.daemon.config.schema import Config

@@ -1,8 +1,9 @@
 """What a node does again and again: a disk that fails costs one stream, and neither the others nor the daemon."""
 
 import pytest
-from daemon.single import head_of, short_path, until
+from daemon.single import head_of, short_path
 from support.checkpoints import model, write
+from support.timing import until
 
 from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.storage.errors import StorageError

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
@@ -16,7 +17,7 @@ from patchswarm.daemon.runtime import home_holder
 from patchswarm.daemon.serve import daemon
 
 from .nodes import make_head
-from .single import short_path, until
+from .single import short_path
 
 HOLDER = """
 import fcntl, os, sys, types

@@ -17,9 +17,9 @@ import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.single import until
 from real_engines.install import device
 from real_engines.launch import RealEngine
+from support.timing import until
 
 from daemon.gateway import host
 

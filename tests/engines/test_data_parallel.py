@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 
-from daemon.single import until
 from engines.conftest import HEADERS, VLLM_REPLICAS
 from local_fleet import free_port
 from real_engines import models
 from real_engines.launch import RealEngine
+from support.timing import until
 
 from daemon.gateway import host
 

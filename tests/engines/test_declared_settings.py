@@ -4,10 +4,11 @@ import asyncio
 import contextlib
 
 import pytest
-from daemon.single import member_of, short_path, until
+from daemon.single import member_of, short_path
 from engines.conftest import HEADERS, KEY, output, probe, write_checkpoints
 from local_fleet import COMMAND, free_port
 from real_engines.launch import RealEngine
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient

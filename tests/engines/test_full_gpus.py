@@ -4,9 +4,9 @@ import asyncio
 import re
 
 import pytest
-from daemon.single import until
 from engines.conftest import first_output
 from real_engines.install import device
+from support.timing import until
 
 from daemon.gateway import host
 

@@ -5,8 +5,8 @@ import os
 import signal
 import time
 
-from daemon.single import until
 from support.serving import command_of, descendants
+from support.timing import until
 
 from .conftest import probe
 

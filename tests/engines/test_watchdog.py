@@ -4,8 +4,8 @@ import asyncio
 import contextlib
 
 import aiohttp
-from daemon.single import until
 from engines.conftest import probe
+from support.timing import until
 
 SETUPS = ("watchdog",)
 TOKENS = 200

@@ -11,10 +11,11 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support import tampering
 from support.streams import model, resharded, write_tree
 from support.tampering import OPERATIONS, exact_tree
+from support.timing import until
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import LocalError, UnknownVersionError

@@ -13,8 +13,9 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.single import Single, until
+from daemon.single import Single
 from local_fleet import free_port
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import Client, Publisher

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from daemon.nodes import free_port
-from daemon.single import Single, until
+from daemon.single import Single
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError

@@ -5,7 +5,7 @@ import ipaddress
 
 import msgspec
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Node

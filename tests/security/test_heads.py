@@ -6,7 +6,8 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import Single, until
+from daemon.single import Single
+from support.timing import until
 from support.versions import Publisher, key_of, raw
 
 from patchswarm.daemon.publish.heartbeat import Heartbeat

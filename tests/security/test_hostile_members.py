@@ -7,9 +7,9 @@ import time
 import msgpack
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
-from daemon.single import until
 from support.little_room import keep_little, take_little
 from support.raw_member import RawMember
+from support.timing import until
 from support.versions import Publisher, key_of, node_record
 
 from patchswarm.daemon.net import control_connection

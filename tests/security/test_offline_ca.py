@@ -5,7 +5,8 @@ import shutil
 
 import pytest
 from daemon.nodes import Head, free_port
-from daemon.single import Single, until
+from daemon.single import Single
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config

@@ -9,7 +9,7 @@ import ssl
 import msgspec
 import pytest
 from daemon.nodes import UTC_NOW, Head, make_head, make_member
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError

@@ -5,8 +5,9 @@ import asyncio
 import msgspec
 import pytest
 from daemon.nodes import Head, free_port, make_head, make_member
-from daemon.single import Single, until
+from daemon.single import Single
 from support.checkpoints import files_of
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.errors import NotRisingError, RefusedError

@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from daemon.single import Single, until
+from daemon.single import Single
+from support.timing import until
 
 from patchswarm.daemon.api.routes import admin as local
 from patchswarm.daemon.client.errors import InvalidRequestError

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from daemon.nodes import make_head
-from daemon.single import until
 from local_fleet import LocalFleet
 from support.checkpoints import model, write
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.pki import ca, identity, tls

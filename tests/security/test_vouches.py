@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 from daemon.nodes import UTC_NOW
-from daemon.single import Single, until
+from daemon.single import Single
+from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.fleet import Registration

@@ -215,6 +215,8 @@ def main():
         skip_syncs()
     if request["patient_peers"]:
         runpy.run_path(str(Path(__file__).with_name("patient_peers.py")))["apply"]()
+    if request["jitter"]:
+        runpy.run_path(str(Path(__file__).with_name("jitter.py")))["apply"](request["jitter"])
     try:
         run(request["argv"])
         codes.append(0)

@@ -152,6 +152,7 @@ class Popen(RealPopen):
 
     preload = ()
     patient_peers = False
+    jitter = ""
     fork = staticmethod(_fork)
 
     def plan(self, line, environment):
@@ -197,6 +198,7 @@ class Popen(RealPopen):
             "umask": _umask() if call["umask"] < 0 else call["umask"],
             "syncs": inspect.isbuiltin(os.fsync),
             "patient_peers": self.patient_peers,
+            "jitter": self.jitter,
             "cpus": os.sched_getaffinity(0),
             "limits": {kind: resource.getrlimit(kind) for kind in LIMITS},
         }

@@ -7,8 +7,9 @@ import shutil
 
 from click.testing import CliRunner
 from daemon.nodes import Head, free_port, make_head, make_member
-from daemon.single import Single, until
+from daemon.single import Single
 from support.streams import read_tree, write_tree
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.admin import backup

@@ -6,8 +6,9 @@ import socket
 import stat
 
 import pytest
-from daemon.single import head_of, until
+from daemon.single import head_of
 from support.local_service import MemoryService
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.api.problems import as_local

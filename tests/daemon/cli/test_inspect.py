@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from support.checkpoints import model, stepped, tensor, write
+from support.timing import until
 
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.client import client as client_module
 from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
 
-from ..single import head_of, member_of, short_path, until
+from ..single import head_of, member_of, short_path
 
 STREAM = "qwen"
 

@@ -4,9 +4,10 @@ import asyncio
 import json
 
 from click.testing import CliRunner
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from rich.console import Console
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.monitoring.status_screen import picture

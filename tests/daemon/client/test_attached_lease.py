@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 from daemon.gateway.test_command import checkpoint
-from daemon.single import until
+from support.timing import until
 
 from patchswarm import AsyncClient
 

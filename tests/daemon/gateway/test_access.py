@@ -1,5 +1,5 @@
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Gateway
 from patchswarm.daemon.errors import ConfigError

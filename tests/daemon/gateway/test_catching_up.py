@@ -9,10 +9,11 @@ pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
 from daemon.gateway.test_on_demand import Fleet
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from msgspec.structs import replace
 from safetensors.torch import save_file
 from support.checkpoints import files_of
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.config.units import Size

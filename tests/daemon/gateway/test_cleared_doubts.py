@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 # ruff: noqa: F811
 from daemon.engines.sharded_model import save
 from daemon.gateway.test_doubts import IN_STEP_2, STREAM, fleet_of, weights  # noqa: F401
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.engines.worker import Worker
 from patchswarm.daemon.gateway.update.loader import Loader

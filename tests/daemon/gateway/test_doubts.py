@@ -17,7 +17,8 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402, F811
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.gateway.test_group import both, leader, member, second  # noqa: F401
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, UnknownVersionError

@@ -9,7 +9,8 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.replica.building.builder import VersionBuilder

@@ -12,8 +12,8 @@ import pytest
 from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.single import until
 from msgspec.structs import replace
+from support.timing import until
 from wanlab.nat import missing, nat
 
 from daemon.gateway import host

@@ -11,7 +11,8 @@ pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
 from daemon.gateway.drivers.contract_engine import read_weights, write_weights
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access

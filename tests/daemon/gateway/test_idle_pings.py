@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from daemon.gateway.simulated import simulated
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.core.events import Described

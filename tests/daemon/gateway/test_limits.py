@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from daemon.gateway.simulated import simulated, takes
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.gateway import load
 from patchswarm.daemon.gateway.drivers.base import EngineHungError, EngineRefusedError

@@ -14,8 +14,9 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from click.testing import CliRunner
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from msgspec.structs import replace
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient

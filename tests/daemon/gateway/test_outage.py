@@ -9,8 +9,9 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
 from daemon.gateway.test_on_demand import Fleet
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from msgspec.structs import replace
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.config.schema import Stream

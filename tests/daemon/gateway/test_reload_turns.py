@@ -9,8 +9,9 @@ from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.gateway.simulated import simulated, takes
 from daemon.serve.test_turns import eventually, generated
-from daemon.single import member_of, until
+from daemon.single import member_of
 from local_fleet import COMMAND, free_port
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient

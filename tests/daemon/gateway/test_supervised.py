@@ -8,7 +8,8 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway

@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 from daemon.gateway.test_supervised import host, weights  # noqa: F401
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.gateway.update import supervised
 

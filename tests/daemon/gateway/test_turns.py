@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
 from patchswarm.daemon.client.fleet import FleetTurns, Turn

@@ -2,8 +2,8 @@
 
 from unittest.mock import AsyncMock
 
-from daemon.single import until
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.status import is_unpublished

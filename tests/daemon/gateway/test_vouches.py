@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 from click.testing import CliRunner
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
 from daemon.gateway.test_on_demand import idle  # noqa: F401
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import NotRunningError

@@ -8,8 +8,9 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.client.errors import NotPublisherError, StorageFailedError, UnknownVersionError

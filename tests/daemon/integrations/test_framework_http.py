@@ -11,10 +11,11 @@ import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.route.test_join import Router
-from daemon.single import member_of, until
+from daemon.single import member_of
 from local_fleet import free_port
 from ray_isolation import ray_environment
 from support.homes import Cluster
+from support.timing import until
 
 from daemon.gateway import host
 

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from daemon.nodes import Head, free_port, make_member
-from daemon.single import Single, head_of, short_path, until
+from daemon.single import Single, head_of, short_path
 from safetensors.numpy import save_file
+from support.timing import until
 from support.trainer_head import tensors_of
 
 from patchswarm import Client, Publisher

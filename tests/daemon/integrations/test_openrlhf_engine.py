@@ -8,7 +8,7 @@ import cpu_openrlhf
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import openrlhf

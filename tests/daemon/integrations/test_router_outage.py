@@ -17,9 +17,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.nodes import free_port
-from daemon.single import until
 from support import hosts
 from support.certificates import write_certificate
+from support.timing import until
 
 from patchswarm.daemon.client import keepalive
 from patchswarm.daemon.errors import BadInputError

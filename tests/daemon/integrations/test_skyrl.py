@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.errors import BadInputError

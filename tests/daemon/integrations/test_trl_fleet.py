@@ -17,9 +17,9 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
-from daemon.single import until
 from support.local_service import STREAM
 from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from support.timing import until
 from support.trainer_head import tensors_of
 
 from patchswarm import BadInputError, Publisher

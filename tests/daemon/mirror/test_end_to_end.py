@@ -2,9 +2,9 @@
 
 import json
 
-from daemon.single import until
 from support.checkpoints import files_of
 from support.streams import model, write_tree
+from support.timing import until
 
 
 def set_mirror(node, url):

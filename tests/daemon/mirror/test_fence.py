@@ -21,10 +21,11 @@ from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
     whole,
 )
 from daemon.nodes import make_head
-from daemon.single import Single, until
+from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home

@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.mirror.test_head_state import heads, place, quick, session  # noqa: F401
-from daemon.single import until
 from golden.protocol_examples import public
+from support.timing import until
 
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config import schema

@@ -15,10 +15,11 @@ from daemon.mirror.test_mirroring import (  # noqa: F401
     quick,
     session,
 )
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.streams import read_tree
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli.cluster.keys import mirror_change

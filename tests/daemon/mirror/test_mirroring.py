@@ -14,12 +14,13 @@ import msgspec
 import pytest
 from benchmarks.step.footprint import files_in
 from daemon.nodes import Head, make_head, make_member
-from daemon.single import Single, until
+from daemon.single import Single
 from support.checkpoints import model as tensors_of
 from support.checkpoints import write
 from support.mirrors import S3_BUCKET, nginx, web_server
 from support.plain_job import job
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Mirror

@@ -19,10 +19,11 @@ from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
     session,
     whole,
 )
-from daemon.single import Single, until
+from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.socket_ranks import LAYOUT, Ranks, steps
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home

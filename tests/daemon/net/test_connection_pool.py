@@ -8,9 +8,10 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import member_of, until
+from daemon.single import member_of
 from support.chunk_files import chunk_file, contents
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 
 from patchswarm.daemon.net import connection_pool as pool_module
 from patchswarm.daemon.net import peer as peers

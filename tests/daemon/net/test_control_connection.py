@@ -3,7 +3,8 @@
 import re
 
 import pytest
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
+from support.timing import until
 
 from patchswarm.daemon.pki import tls
 

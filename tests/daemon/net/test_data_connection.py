@@ -7,8 +7,8 @@ import time
 from contextlib import closing
 
 import pytest
-from daemon.single import until
 from support.chunk_files import chunk_file
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net.data import data_connection as module

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.net.gossip_store import GossipStore
 from patchswarm.protocol.ids import digest

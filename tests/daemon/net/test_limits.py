@@ -7,8 +7,9 @@ import time
 
 import numpy as np
 import pytest
-from daemon.single import head_of, member_of, short_path, until
+from daemon.single import head_of, member_of, short_path
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import until
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.config.schema import Config, Limits

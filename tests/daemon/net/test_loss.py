@@ -1,7 +1,8 @@
 """Reports of a lossy path between whole daemons."""
 
 import pytest
-from daemon.single import head_of, member_of, short_path, until
+from daemon.single import head_of, member_of, short_path
+from support.timing import until
 
 from patchswarm.daemon.net.data.congestion import LEAST_STRAY, Path
 

@@ -7,8 +7,9 @@ import sys
 import time
 
 import pytest
-from daemon.single import member_of, until
+from daemon.single import member_of
 from support.checkpoints import model, write
+from support.timing import until
 
 from patchswarm.protocol.wire.manifest import Beacon
 from patchswarm.protocol.wire.messages import ObjectKind

@@ -4,7 +4,8 @@ import asyncio
 
 import numpy as np
 import pytest
-from daemon.single import head_of, member_of, short_path, until
+from daemon.single import head_of, member_of, short_path
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import block_transfer

@@ -6,8 +6,9 @@ import inspect
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import head_of, member_of, short_path, until
+from daemon.single import head_of, member_of, short_path
 from support.checkpoints import files_of, model, write
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import peers

@@ -4,7 +4,8 @@ import asyncio
 
 from click.testing import CliRunner
 from daemon.nodes import free_port
-from daemon.single import member_of, until
+from daemon.single import member_of
+from support.timing import until
 
 from patchswarm.daemon.cli.monitoring.status import status
 

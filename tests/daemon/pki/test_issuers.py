@@ -9,10 +9,11 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, free_port, make_head
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from local_fleet import Node
 from msgspec.structs import replace
 from support.released import released_command
+from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home

@@ -5,7 +5,8 @@ import datetime as dt
 import re
 
 from daemon.nodes import UTC_NOW, free_port, make_head
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
+from support.timing import until
 
 from patchswarm.daemon.net.node_record import remembered
 from patchswarm.daemon.pki import ca, renewal

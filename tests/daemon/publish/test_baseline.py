@@ -10,10 +10,11 @@ from unittest.mock import AsyncMock, Mock, patch
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import model, stepped, write
 from support.ram import use_as_ram
+from support.timing import until
 
 from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls

@@ -2,8 +2,9 @@
 
 import msgspec
 import pytest
-from daemon.single import member_of, until
+from daemon.single import member_of
 from support.streams import read_tree
+from support.timing import until
 from support.weight_formats import write_ranks
 
 from patchswarm.daemon.config.schema import Limits, Stream

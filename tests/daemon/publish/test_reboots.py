@@ -7,8 +7,9 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 from daemon.publish.test_baseline import STREAM, contents, rig  # noqa: F401
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from support.checkpoints import stepped, write
+from support.timing import until
 
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.publish.snapshots import Snapshots

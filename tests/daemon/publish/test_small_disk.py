@@ -12,11 +12,12 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, tensor, write
 from support.ram import use_as_ram
+from support.timing import until
 
 from patchswarm.daemon.node import node
 from patchswarm.daemon.publish import snapshots

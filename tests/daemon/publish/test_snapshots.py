@@ -11,9 +11,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from daemon.nodes import Head, make_head, make_member
-from daemon.single import Single, head_of, until
+from daemon.single import Single, head_of
 from structlog.testing import CapturingLogger
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import snapshots

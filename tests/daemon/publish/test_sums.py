@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 from daemon.nodes import make_head
 from daemon.publish.test_version_encoder import flip, silent_damage  # noqa: F401
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.socket_ranks import Ranks, steps
 from support.streams import read_tree, safetensors_bytes, write_tree
 from support.sums import every_kind, named_sums, sums_of_tree
+from support.timing import until
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.config.schema import Stream

@@ -8,8 +8,9 @@ import threading
 import msgspec
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 
 from patchswarm.daemon.errors import NotRisingError, RefusedError
 from patchswarm.protocol.errors import MessageError

@@ -6,8 +6,9 @@ import threading
 
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.checkpoints import files_of, stepped, weights, write
+from support.timing import until
 
 from patchswarm.daemon.replica import bootstrap
 from patchswarm.storage.patch.encoder import PatchEncoder

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from daemon.single import until
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.storage.errors import NoSpaceError

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.checkpoints import Tensor, files_of, weights, write
+from support.timing import until
 
 from patchswarm import AsyncClient, Client, LoadInFullError, LocalError
 from patchswarm.daemon.config.schema import Stream

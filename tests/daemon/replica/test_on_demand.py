@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of, model, stepped, weights, write
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.config.schema import Stream

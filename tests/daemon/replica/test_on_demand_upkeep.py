@@ -6,9 +6,10 @@ import threading
 import pytest
 from daemon.replica.test_on_demand import STREAM, Pair
 from daemon.replica.test_sweep import left_behind
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
+from support.timing import until
 
 from patchswarm.daemon.replica import schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names

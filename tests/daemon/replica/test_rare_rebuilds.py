@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.replica.test_on_demand import STREAM, pair  # noqa: F401
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.replica import on_demand
 from patchswarm.daemon.replica.building import builder

@@ -8,8 +8,9 @@ import threading
 import time
 
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from support.streams import model, read_tree, write_tree
+from support.timing import until
 from support.versions import Publisher
 
 from patchswarm.daemon.net.node_record import OwnRecord

@@ -6,8 +6,9 @@ import threading
 from functools import partial
 
 import pytest
-from daemon.single import Single, head_of, member_of, short_path, until
+from daemon.single import Single, head_of, member_of, short_path
 from support.checkpoints import files_of, model, write
+from support.timing import until
 
 STREAM = "qwen"
 

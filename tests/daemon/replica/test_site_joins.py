@@ -5,9 +5,10 @@ import contextlib
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, weights, write
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.context import PublishContext

@@ -9,8 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from daemon.service.test_delta_cache import STREAM, Publishing, leads, read
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client

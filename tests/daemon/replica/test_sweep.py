@@ -4,9 +4,10 @@ import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.replica.upkeep import maintenance, retention

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import test_utils
 from benchmarks.balance import Host, routed
-from daemon.single import until
 from local_fleet import free_port
+from support.timing import until
 
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.load import LoadReport

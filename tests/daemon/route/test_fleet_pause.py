@@ -11,8 +11,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from local_fleet import free_port
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient

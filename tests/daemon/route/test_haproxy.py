@@ -24,10 +24,11 @@ from aiohttp import test_utils, web
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from local_fleet import COMMAND, free_port
 from structlog.testing import capture_logs
 from support.certificates import write_certificate
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.cli import main

@@ -16,11 +16,12 @@ from click.testing import CliRunner
 from daemon.route.test_haproxy import complete
 from daemon.route.test_join import cluster_behind_nat
 from daemon.route.test_placement import ADAPTERS, SIZES, answers, fleet, router_of  # noqa: F401
-from daemon.single import member_of, until
+from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from prometheus_client import generate_latest
 from support.homes import STREAM
+from support.timing import until
 
 import patchswarm
 from daemon.route import test_workers

@@ -10,8 +10,9 @@ from aiohttp.test_utils import RawTestServer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.test_haproxy import complete, served_by
 from daemon.route.test_tunnels import fleet, gateway_of, restarted, serving, start_request  # noqa: F401
-from daemon.single import member_of, until
+from daemon.single import member_of
 from security.test_copied_home import copy_of, said
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient

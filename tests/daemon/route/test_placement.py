@@ -14,8 +14,9 @@ from aiohttp import web
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.test_haproxy import complete
-from daemon.single import member_of, until
+from daemon.single import member_of
 from local_fleet import free_port
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient

@@ -11,11 +11,12 @@ import msgspec
 import pytest
 from daemon.route.test_tunnels import fleet, gateway_of, serving  # noqa: F401
 from daemon.serve.test_command import publish
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from local_fleet import COMMAND, clean_environment, free_port
 from support import stand_in_engine
 from support.certificates import write_certificate
 from support.serving import Serve
+from support.timing import until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls

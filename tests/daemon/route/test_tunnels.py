@@ -15,9 +15,10 @@ from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.net.test_proxy import tinyproxy  # noqa: F401
 from daemon.nodes import UTC_NOW
 from daemon.route.test_haproxy import TOKEN, complete, served_by
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from local_fleet import COMMAND, free_port
 from support.certificates import write_certificate
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 from aiohttp import web
-from daemon.single import until
 from support.certificates import write_certificate
+from support.timing import until
 
 from patchswarm.daemon.gateway.access import server_tls
 from patchswarm.daemon.runtime import delivery

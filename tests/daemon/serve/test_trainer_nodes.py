@@ -8,9 +8,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from click.testing import CliRunner
-from daemon.single import Single, until
+from daemon.single import Single
 from support import stand_in_engine
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main

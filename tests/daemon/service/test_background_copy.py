@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.client.errors import ConnectionLostError, LocalError

@@ -6,6 +6,7 @@ import threading
 import numpy as np
 import pytest
 from support.checkpoints import files_of, stepped, weights, write_safetensors
+from support.timing import until
 
 from patchswarm import check_sums
 from patchswarm.daemon.client.errors import LoadInFullError
@@ -16,7 +17,6 @@ from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.slots.writer import SlotWriter
 
-from ..single import until
 from .test_relative_deltas import STREAM, fleet_of
 
 NOTES = np.random.default_rng(0).bytes(6000)

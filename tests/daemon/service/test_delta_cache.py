@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from safetensors import deserialize
 from support.checkpoints import model, stepped, write
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.client import errors
@@ -17,7 +18,7 @@ from patchswarm.storage.errors import LoadInFullError, SlotDamagedError
 from patchswarm.storage.patch.tensor_delta import write_delta
 from patchswarm.storage.slots.writer import SlotWriter
 
-from ..single import head_of, member_of, short_path, until
+from ..single import head_of, member_of, short_path
 
 STREAM = "qwen"
 

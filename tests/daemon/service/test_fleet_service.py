@@ -7,10 +7,11 @@ import re
 
 import pytest
 from click.testing import CliRunner
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm import AsyncClient, __version__
 from patchswarm.daemon.cli import console, main

@@ -8,7 +8,8 @@ import pytest
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.recorded import RecordedVllm
-from daemon.single import head_of, member_of, until
+from daemon.single import head_of, member_of
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient, BarrierTimeoutError, SettingsRefusedError

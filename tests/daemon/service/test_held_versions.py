@@ -10,9 +10,10 @@ from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of, until
+from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from safetensors.numpy import save_file
+from support.timing import until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.history.checkout import CheckoutBuilder

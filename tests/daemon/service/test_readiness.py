@@ -5,8 +5,9 @@ import re
 import time
 
 import pytest
-from daemon.single import member_of, until
+from daemon.single import member_of
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm.daemon.client import probe
 from patchswarm.daemon.client.aio_client import AsyncClient

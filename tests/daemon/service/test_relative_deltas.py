@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from support.checkpoints import BITS, Tensor, model, stepped, weights, write
 from support.deltas import as_numpy
 from support.relative import relative_delta
+from support.timing import until
 
 from patchswarm import apply_delta, check_sums
 from patchswarm.daemon.client import calls
@@ -32,7 +33,7 @@ from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.storage.errors import LoadInFullError as StorageLoadInFullError
 
-from ..single import head_of, member_of, short_path, until
+from ..single import head_of, member_of, short_path
 
 STREAM = "qwen"
 

@@ -1,10 +1,11 @@
 """What a daemon follows and where it counts, as gateways come and go."""
 
 import pytest
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
 from support.streams import model, write_tree
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError

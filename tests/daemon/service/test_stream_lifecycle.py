@@ -7,8 +7,9 @@ import re
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from daemon.single import Single, member_of, until
+from daemon.single import Single, member_of
 from support.checkpoints import files_of, model, write
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.client import calls

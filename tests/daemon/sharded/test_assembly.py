@@ -6,8 +6,9 @@ import contextlib
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import member_of, until
+from daemon.single import member_of
 from msgspec.structs import replace
+from support.timing import until
 
 from patchswarm.daemon.client.errors import InvalidRequestError, LocalError, NotPublisherError, PublishBusyError
 from patchswarm.daemon.trainer.transport import messages as m

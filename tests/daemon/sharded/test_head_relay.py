@@ -4,8 +4,9 @@ import asyncio
 import contextlib
 
 import pytest
-from daemon.single import member_of, until
+from daemon.single import member_of
 from support.socket_ranks import Ranks, steps
+from support.timing import until
 
 from patchswarm.daemon.replica import bootstrap
 from patchswarm.protocol.scheduler import head_relay, plans

@@ -9,10 +9,11 @@ from unittest.mock import Mock, create_autospec
 import numpy as np
 import pytest
 from daemon.nodes import Head, free_port, make_member
-from daemon.single import Single, head_of, short_path, until
+from daemon.single import Single, head_of, short_path
 from msgspec.structs import replace
 from rank_pool import RankPool
 from support.ram import use_as_ram
+from support.timing import until
 from support.trainer_head import tensors_of
 
 from patchswarm import apply_delta

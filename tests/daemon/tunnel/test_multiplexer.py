@@ -8,7 +8,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import until
+from support.timing import until
 
 from patchswarm.daemon.tunnel import multiplexer
 from patchswarm.daemon.tunnel.multiplexer import Tunnel
