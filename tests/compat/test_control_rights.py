@@ -1,15 +1,11 @@
 """The right to control generation, and the check of addresses, with programs of 636e4a4 in the fleet."""
 
 import asyncio
-import contextlib
 import shutil
-from types import SimpleNamespace
 
-import aiohttp
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, switch
-from compat.test_serving_upgrade import Service
-from daemon.conftest import WAIT_S, Fleet
+from compat.mixed_fleet import CURRENT, add, switch, until_status
+from daemon.conftest import WAIT_S
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from local_fleet import free_port
@@ -23,30 +19,6 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy"),
 ]
-
-
-@pytest.fixture
-async def site(root):
-    async with contextlib.AsyncExitStack() as stack:
-        fleet, session = stack.enter_context(Fleet(root)), await stack.enter_async_context(aiohttp.ClientSession())
-
-        def start(program, *arguments, port=0):
-            port = port or free_port()
-            service = Service(root / f"{port}.log", *arguments, "--listen", f"127.0.0.1:{port}")
-            stack.push_async_callback(asyncio.to_thread, service.stop)
-            service.start(program)
-            return host.Gateway(f"http://127.0.0.1:{port}", session, None), service
-
-        yield SimpleNamespace(fleet=fleet, start=start, enter=stack.enter_async_context)
-
-
-async def until_status(endpoint, status, path="/abort_request", body=None):
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            with contextlib.suppress(aiohttp.ClientError):
-                if (answer := await endpoint.ask(path, body or {"abort_all": True})).status == status:
-                    return answer
-            await asyncio.sleep(0.1)
 
 
 @pytest.mark.usefixtures("patient_peers")

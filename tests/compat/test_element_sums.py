@@ -6,7 +6,7 @@ import subprocess
 
 import msgspec
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, switch
+from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import Fleet
 from daemon.sharded.conftest import configure
 from golden.protocol_examples import EXAMPLES, LAYOUT

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from compat.test_rolling_upgrade import add
+from compat.mixed_fleet import add
 from daemon.conftest import Fleet
 from support.released import FIFTH, released_command
 

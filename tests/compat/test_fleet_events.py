@@ -4,7 +4,7 @@ import random
 from importlib.util import find_spec
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT
+from compat.mixed_fleet import CURRENT
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
 from served_host import until

@@ -1,7 +1,7 @@
 """Hosts that run the released commit appear in the fleet with their committed version."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints
+from compat.mixed_fleet import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
 from support.released import FIFTH, FOURTH, RELEASES, THIRD, released_command
 

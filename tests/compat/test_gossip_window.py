@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
+from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
 from daemon.single import Single
 from support.checkpoints import files_of

@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
+from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said, set_mirror
 from daemon.sharded.conftest import Cluster

@@ -4,9 +4,7 @@ import asyncio
 import subprocess
 
 import pytest
-from compat.test_control_rights import site, until_status  # noqa: F401
-from compat.test_rolling_upgrade import CURRENT
-from compat.test_serving_upgrade import Service
+from compat.mixed_fleet import CURRENT, Service, until_status
 from daemon.gateway.drivers.recorded import RecordedVllm
 from daemon.route.test_placement import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from daemon.single import head_of

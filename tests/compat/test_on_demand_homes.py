@@ -1,7 +1,7 @@
 """Released daemons follow and join through a host that rebuilds on demand, and each opens the other's home."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, switch
+from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
 from daemon.end_to_end.test_on_demand_host import Run, add_host
 from local_fleet import Node

@@ -4,9 +4,7 @@ import asyncio
 import subprocess
 
 import pytest
-from compat.test_control_rights import site, until_status  # noqa: F401
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
-from compat.test_sharded_upgrade import check
+from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch, until_status
 from daemon.conftest import WAIT_S
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
@@ -17,7 +15,7 @@ from support.released import FIFTH, THIRD, released_command, released_python
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):  # noqa: F811
+async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):
     head, steps = add(site.fleet, "head", released_command(FIFTH)), checkpoints(tmp_path)
     head.start()
     socket = head.home / "patchswarm.sock"

@@ -1,7 +1,7 @@
 """Hosts of every release follow the versions of a head that runs no rank, also when the trainer moves."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add
+from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
 from support.checkpoints import files_of

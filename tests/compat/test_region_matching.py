@@ -1,7 +1,7 @@
 """Hosts of the released commit derive the same region matching, and its streams continue with small patches."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add
+from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import Fleet
 from support.checkpoints import files_of
 from support.released import released_command

@@ -3,13 +3,11 @@
 import contextlib
 import shutil
 
-import numpy as np
 import pytest
+from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said, set_mirror
-from daemon.sharded.conftest import configure
-from local_fleet import COMMAND, Node
-from support.checkpoints import files_of, model, stepped, write
+from support.checkpoints import files_of
 from support.released import FIRST, RELEASES, released_command
 from support.timing import until
 
@@ -23,33 +21,6 @@ from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
-CURRENT = (str(COMMAND),)
-
-
-def add(fleet, name, program, token=None, **settings):
-    node = fleet.nodes[name] = Node(fleet.root, name, f"region/{name}")
-    node.use(program)
-    if name == "head":
-        node.init()
-    else:
-        node.join(token or fleet.head.invite())
-    if settings:
-        configure(node, settings)
-    return node
-
-
-def switch(node, program):
-    node.stop()
-    node.use(program)
-    node.start()
-
-
-def checkpoints(folder):
-    """Yield training steps; every second one also changes the layout."""
-    tensors, random = model(), np.random.default_rng(0)
-    for step in range(100):
-        yield write(folder / str(step), tensors, shards=2, side={"notes.txt": b"x" * (1 + step // 2)})
-        tensors = stepped(tensors, random)
 
 
 def weight_inodes(node):

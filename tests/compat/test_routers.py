@@ -4,7 +4,7 @@ import asyncio
 import time
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add
+from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import Fleet
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm

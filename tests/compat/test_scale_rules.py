@@ -7,7 +7,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from compat.test_rolling_upgrade import CURRENT, add, switch
+from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
 from quantized_checkpoints import read_dequantized, write_like, write_quantized
 from safetensors.torch import save_file

@@ -9,18 +9,16 @@ import contextlib
 import itertools
 import shutil
 import socket
-import subprocess
 import sys
 from importlib.util import find_spec
 
 import aiohttp
 import pytest
 from compat import engine
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
-from compat.test_sharded_upgrade import check
+from compat.mixed_fleet import CURRENT, Service, add, check, checkpoints, switch
 from daemon.conftest import WAIT_S, Fleet
 from daemon.mirror.test_end_to_end import said
-from local_fleet import Node, clean_environment, free_port
+from local_fleet import Node, free_port
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
 
@@ -34,32 +32,6 @@ pytestmark = [
 GATEWAYS = 3
 HEAD_LAST = ("split", "serve", "trainer", "head", "route", "library")
 HEAD_FIRST = ("route", "head", "serve", "trainer", "split")
-
-
-class Service:
-    """A process that can be replaced by the same command line of another program."""
-
-    def __init__(self, log, *arguments):
-        self.log, self._arguments, self._process = log, list(map(str, arguments)), None
-
-    def start(self, program):
-        with self.log.open("ab") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self._process = subprocess.Popen([*program, *self._arguments], env=clean_environment(), **streams)
-
-    def require_running(self):
-        assert self._process.poll() is None, self.log.read_text()[-2000:]
-
-    def stop(self):
-        """Send SIGTERM, and return the exit code."""
-        process, self._process = self._process, None
-        if process is None:
-            return None
-        process.terminate()
-        try:
-            return process.wait(WAIT_S)
-        finally:
-            process.kill()
 
 
 class ServingFleet:

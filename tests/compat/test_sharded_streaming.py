@@ -1,7 +1,7 @@
 """Hosts of every release download a sharded patch while it is being encoded, and commit it."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add
+from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
 from daemon.sharded.conftest import Cluster
 from support.released import RELEASES, released_command

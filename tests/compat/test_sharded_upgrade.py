@@ -5,10 +5,10 @@ import sys
 from importlib.util import find_spec
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
-from daemon.conftest import WAIT_S, Fleet
+from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch
+from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said
-from daemon.sharded.conftest import Cluster, tensors
+from daemon.sharded.conftest import Cluster
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
 
@@ -21,12 +21,6 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(not find_spec("torch"), reason="needs torch"),
 ]
-
-
-def check(host, version, folder):
-    assert host.client.wait("qwen", version, WAIT_S)
-    with host.client.lease("qwen", version) as lease:
-        assert tensors(lease.path) == tensors(folder) != {}
 
 
 @pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH])

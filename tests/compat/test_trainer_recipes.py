@@ -4,8 +4,7 @@ import asyncio
 import shutil
 
 import pytest
-from compat.test_control_rights import site, until_status  # noqa: F401
-from compat.test_rolling_upgrade import CURRENT
+from compat.mixed_fleet import CURRENT, until_status
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import head_of
@@ -21,7 +20,7 @@ MIXED = ((THIRD, None), (FOURTH, None), (None, FOURTH))
 @pytest.mark.parametrize(
     ("router", "gateway"), [(None, None), *(pytest.param(*each, marks=pytest.mark.extended) for each in MIXED)]
 )
-async def test_only_a_client_that_asks_gets_a_partial_result(site, root, router, gateway):  # noqa: F811
+async def test_only_a_client_that_asks_gets_a_partial_result(site, root, router, gateway):
     head = await site.enter(head_of(root))
     write_weights(root / "v1", 1)
     await head.publish("qwen", root / "v1")

@@ -1,7 +1,7 @@
 """Turns to restart and to reload in a fleet whose head runs the last release."""
 
 import pytest
-from compat.test_rolling_upgrade import CURRENT, add
+from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import Fleet
 from daemon.serve.test_turns import generated, serve_on
 from support.released import FOURTH, THIRD, released_command

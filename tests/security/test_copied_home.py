@@ -1,17 +1,15 @@
 """A home that runs twice, or came back from a backup: noticed by its incarnation, said by both, harmless."""
 
 import contextlib
-import shutil
 import time
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from daemon.nodes import free_port
 from daemon.single import Single
+from support.copied_home import copy_of, said
 from support.timing import until
 
-from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.daemon.net import node_record
 from patchswarm.daemon.pki import copies
@@ -20,25 +18,6 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 
 pytestmark = pytest.mark.timeout(120)
-
-
-def copy_of(node, root, *, seeds):
-    """Another daemon on a copy of the node's home."""
-    shutil.copytree(node.home.root, root, ignore=shutil.ignore_patterns("*.sock", "*.shm", "lock", "s"))
-    config = node.config
-    replace = msgspec.structs.replace
-    listen = f"127.0.0.1:{free_port()}" if config.node.listen else ""
-    config = replace(
-        config,
-        node=replace(config.node, listen=listen, seeds=seeds),
-        local=replace(config.local, socket=root / "s"),
-        storage=replace(config.storage, slot_dir=root / "slots"),
-    )
-    return Single(Home.at(root), config)
-
-
-def said(node):
-    return " ".join(node.driver.renewal.problems())
 
 
 @pytest.mark.extended_after(1)

@@ -1,0 +1,81 @@
+"""Run the programs of several releases in one fleet."""
+
+import asyncio
+import contextlib
+import subprocess
+
+import aiohttp
+import numpy as np
+from daemon.conftest import WAIT_S
+from daemon.sharded.conftest import configure, tensors
+from local_fleet import COMMAND, Node, clean_environment
+from support.checkpoints import model, stepped, write
+
+CURRENT = (str(COMMAND),)
+
+
+def add(fleet, name, program, token=None, **settings):
+    node = fleet.nodes[name] = Node(fleet.root, name, f"region/{name}")
+    node.use(program)
+    if name == "head":
+        node.init()
+    else:
+        node.join(token or fleet.head.invite())
+    if settings:
+        configure(node, settings)
+    return node
+
+
+def switch(node, program):
+    node.stop()
+    node.use(program)
+    node.start()
+
+
+def checkpoints(folder):
+    """Yield training steps; every second one also changes the layout."""
+    tensors, random = model(), np.random.default_rng(0)
+    for step in range(100):
+        yield write(folder / str(step), tensors, shards=2, side={"notes.txt": b"x" * (1 + step // 2)})
+        tensors = stepped(tensors, random)
+
+
+def check(host, version, folder):
+    assert host.client.wait("qwen", version, WAIT_S)
+    with host.client.lease("qwen", version) as lease:
+        assert tensors(lease.path) == tensors(folder) != {}
+
+
+async def until_status(endpoint, status, path="/abort_request", body=None):
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            with contextlib.suppress(aiohttp.ClientError):
+                if (answer := await endpoint.ask(path, body or {"abort_all": True})).status == status:
+                    return answer
+            await asyncio.sleep(0.1)
+
+
+class Service:
+    """A process that can be replaced by the same command line of another program."""
+
+    def __init__(self, log, *arguments):
+        self.log, self._arguments, self._process = log, list(map(str, arguments)), None
+
+    def start(self, program):
+        with self.log.open("ab") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self._process = subprocess.Popen([*program, *self._arguments], env=clean_environment(), **streams)
+
+    def require_running(self):
+        assert self._process.poll() is None, self.log.read_text()[-2000:]
+
+    def stop(self):
+        """Send SIGTERM, and return the exit code."""
+        process, self._process = self._process, None
+        if process is None:
+            return None
+        process.terminate()
+        try:
+            return process.wait(WAIT_S)
+        finally:
+            process.kill()

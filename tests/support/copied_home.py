@@ -1,0 +1,28 @@
+"""Run a second daemon on a copy of a home."""
+
+import shutil
+
+import msgspec
+from daemon.nodes import free_port
+from daemon.single import Single
+
+from patchswarm.daemon.config.home import Home
+
+
+def copy_of(node, root, *, seeds):
+    """Another daemon on a copy of the node's home."""
+    shutil.copytree(node.home.root, root, ignore=shutil.ignore_patterns("*.sock", "*.shm", "lock", "s"))
+    config = node.config
+    replace = msgspec.structs.replace
+    listen = f"127.0.0.1:{free_port()}" if config.node.listen else ""
+    config = replace(
+        config,
+        node=replace(config.node, listen=listen, seeds=seeds),
+        local=replace(config.local, socket=root / "s"),
+        storage=replace(config.storage, slot_dir=root / "slots"),
+    )
+    return Single(Home.at(root), config)
+
+
+def said(node):
+    return " ".join(node.driver.renewal.problems())
