@@ -5,10 +5,11 @@ import shutil
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.mirror.test_end_to_end import said, set_mirror
 from daemon.sharded.conftest import Cluster
 from local_fleet import Node
 from support.checkpoints import files_of
+from support.logs import said
+from support.mirrors import set_mirror
 from support.released import FIFTH, released_command
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]

@@ -3,8 +3,8 @@
 import pytest
 from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
-from daemon.end_to_end.test_on_demand_host import Run, add_host
 from local_fleet import Node
+from support.on_demand import Run, add_host
 from support.released import FOURTH, RELEASES, THIRD, released_command
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]

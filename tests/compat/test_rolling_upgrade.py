@@ -6,8 +6,9 @@ import shutil
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.mirror.test_end_to_end import said, set_mirror
 from support.checkpoints import files_of
+from support.logs import said
+from support.mirrors import set_mirror
 from support.released import FIRST, RELEASES, released_command
 from support.timing import until
 

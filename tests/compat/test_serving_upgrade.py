@@ -17,8 +17,8 @@ import pytest
 from compat import engine
 from compat.mixed_fleet import CURRENT, Service, add, check, checkpoints, switch
 from daemon.conftest import WAIT_S, Fleet
-from daemon.mirror.test_end_to_end import said
 from local_fleet import Node, free_port
+from support.logs import said
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
 

@@ -7,8 +7,8 @@ from importlib.util import find_spec
 import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.mirror.test_end_to_end import said
 from daemon.sharded.conftest import Cluster
+from support.logs import said
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
 

@@ -1,16 +1,19 @@
-"""Fleets of real daemons on loopback."""
+"""Fleets of real daemons on loopback, and other fixtures that several folders use."""
 
 import re
 import shutil
+import socket
+import subprocess
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from local_fleet import LocalFleet
+from local_fleet import LocalFleet, free_port
 from support.checkpoints import files_of
+from support.timing import PATIENCE_S, wait_until
 
-WAIT_S = 120
+WAIT_S = PATIENCE_S
 
 
 class Fleet(LocalFleet):
@@ -72,3 +75,30 @@ def own_fleet(request):
 def stream(request):
     """A stream that no other test uses."""
     return re.sub(r"[^A-Za-z0-9]+", "-", request.node.name)[-60:].strip("-")
+
+
+def _accepts(port):
+    with socket.socket() as probe:
+        return not probe.connect_ex(("127.0.0.1", port))
+
+
+@pytest.fixture
+def tinyproxy(tmp_path):
+    """A real proxy that wants a password. Yields its address and its log."""
+    if not shutil.which("tinyproxy"):
+        pytest.skip("tinyproxy is not installed")
+    port, config, log = free_port(), tmp_path / "tinyproxy.conf", tmp_path / "tinyproxy.log"
+    config.write_text(f"Listen 127.0.0.1\nPort {port}\nBasicAuth me s3cret\nLogLevel Info\nTimeout 600\n")
+    with log.open("w") as output, subprocess.Popen(["tinyproxy", "-d", "-c", config], stdout=output) as process:
+        wait_until(lambda: process.poll() is not None or _accepts(port))
+        yield f"127.0.0.1:{port}", log
+        process.kill()
+
+
+@pytest.fixture
+def cuda():
+    """A pretend CUDA device."""
+    from support.pretend_cuda import pretend_cuda  # imports torch
+
+    with pretend_cuda() as device:
+        yield device

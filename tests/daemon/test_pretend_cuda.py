@@ -9,17 +9,16 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402
+# ruff: noqa: E402, F811
 import msgspec
 import numpy as np
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
-from daemon.single import head_of
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.on_cuda import Experts, client  # noqa: F401
 from safetensors.torch import load_file
 from support.deltas import as_numpy, as_torch, delta_between, every_dtype
-from support.pretend_cuda import pretend_cuda
 
 from daemon.engines import test_repacking as repacking
-from patchswarm import Client, Publisher, apply_delta
+from patchswarm import Publisher, apply_delta
 from patchswarm.daemon.compat.sharded import holdings_of
 from patchswarm.daemon.compat.weight_map import WeightMapMembers
 from patchswarm.daemon.engines.placement.device_memory import Memory
@@ -34,18 +33,6 @@ from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
 from patchswarm.daemon.trainer.tensors.description import export_tensors
 from patchswarm.daemon.trainer.transport.checkpoint import plan_checkpoint
 from patchswarm.protocol.sharding.records import BATCH_BYTES, Mode
-
-
-@pytest.fixture
-def cuda():
-    with pretend_cuda() as device:
-        yield device
-
-
-@pytest.fixture
-async def client(root, cuda):  # after the device, so that the event loop's threads have it
-    async with head_of(root) as head:
-        yield Client(head.config.local.socket)
 
 
 def bits(tensors):
@@ -201,20 +188,6 @@ def test_apply_delta_makes_four_transfers(cuda, dim):
     assert traffic.transfers <= 4
     with pytest.raises(BadInputError, match="does not hold version 1"):
         apply_delta(held, delta, **options)
-
-
-class Experts(torch.nn.ModuleList):
-    """Holds half of the columns of each tensor, in a parameter of its own."""
-
-    def __init__(self, count):
-        super().__init__(layer(4, 4) for _ in range(count))
-
-    def load_weights(self, weights):
-        for name, tensor in weights:
-            self[int(name)].weight.copy_(tensor[:, 4:])
-
-    def reload(self, tensors):
-        self.load_weights(tensors.items())
 
 
 class Rank:

@@ -19,6 +19,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import WATCH
 from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.trainer.sharded.publisher import _choose_mode
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -191,3 +192,7 @@ class Cluster:
     @staticmethod
     async def until(condition):
         await until(condition, WAIT_S)
+
+
+def invite(head, **options):
+    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, **options)

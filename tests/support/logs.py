@@ -1,6 +1,7 @@
-"""Restore the process's logging after each test, because any command that runs in the process may configure it."""
+"""Read a daemon's log, and restore this process's logging, which any command that runs in it may configure."""
 
 import contextlib
+import json
 import logging
 
 import structlog
@@ -18,3 +19,9 @@ def logging_restored():
         root.setLevel(level)
         asyncios.setLevel(asyncio_level)
         structlog.reset_defaults()
+
+
+def said(node, message):
+    """What the node logged under this message."""
+    lines = (json.loads(line) for line in node.log.read_text().splitlines() if line.startswith("{"))
+    return [line for line in lines if line["message"] == message]

@@ -136,3 +136,11 @@ class _Relay(_Quiet):
         return None
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = relay  # noqa: N815 -- the base class's names
+
+
+def set_mirror(node, url):
+    """Say so in the node's config.toml, where the key stands with its default."""
+    config = node.home / "config.toml"
+    text = config.read_text()
+    assert text.count('# url = ""') == 1
+    config.write_text(text.replace('# url = ""', f'url = "{url}"').replace("# poll_s = 5.0", "poll_s = 0.2"))

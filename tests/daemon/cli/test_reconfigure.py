@@ -9,7 +9,7 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single
 from structlog.testing import capture_logs
-from support.homes import Cluster
+from support.homes import Cluster, invite
 from support.streams import model
 
 from patchswarm.daemon.cli.cluster import joining
@@ -19,8 +19,6 @@ from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
-
-from .test_rejoin import invite
 
 SERVE = "serve", "--stream=qwen", "--engine=vllm", "--gateway-listen=127.0.0.1:0"
 

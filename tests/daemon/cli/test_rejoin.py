@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from daemon.nodes import UTC_NOW, free_port, make_head
-from support.homes import Cluster
+from support.homes import Cluster, invite
 from support.streams import model
 
 from patchswarm.daemon.cli.cluster import joining
@@ -19,10 +19,6 @@ from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.pki import enrollment, identity, invites, revocation
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.protocol.wire.messages import ObjectKind
-
-
-def invite(head, **options):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, **options)
 
 
 async def expire(cluster, name):

@@ -4,68 +4,14 @@ import os
 import re
 import shutil
 import subprocess
-import time
 
-import numpy as np
 import pytest
 from daemon.conftest import WAIT_S, fleet_of
-from support.checkpoints import files_of, model, stepped, weights, write
+from support.checkpoints import files_of, weights
+from support.on_demand import Run, add_host, configure
+from support.timing import wait_until
 
 pytestmark = pytest.mark.real_sync  # only flushed pages can leave memory
-
-
-def configure(node, **storage):
-    """Set keys of a stopped node's [storage] table."""
-    path = node.home / "config.toml"
-    text = path.read_text()
-    if not re.search(r"^\[storage\]$", text, re.MULTILINE):
-        text += "\n[storage]\n"
-    for key, value in storage.items():
-        text = re.sub(rf"^{key} =.*\n", "", text, flags=re.MULTILINE)
-        text = re.sub(r"^\[storage\]$", f"[storage]\n{key} = {value!r}", text, flags=re.MULTILINE)
-    path.write_text(text)
-
-
-def add_host(fleet, name, **storage):
-    node = fleet.add(name, "eu-west/b", start=False)
-    configure(node, **{"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage)
-    node.start()
-    return node
-
-
-def until(condition):
-    deadline_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
-
-
-class Run:
-    """Publishes one stream's versions, and remembers their files."""
-
-    def __init__(self, fleet, stream, root):
-        self.fleet, self.stream, self.root = fleet, stream, root
-        self.random, self.tensors, self.truth = np.random.default_rng(3), model(), {}
-
-    def step(self, *nodes, count=1, fraction=0.001, shards=1):
-        for _ in range(count):
-            version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, fraction)
-            directory = write(self.root / str(version), self.tensors, shards=shards)
-            self.truth[version] = files_of(directory)
-            self.fleet.head.client.publish(directory, stream=self.stream)
-            for node in nodes:
-                assert node.client.wait(self.stream, version, WAIT_S).version == version
-
-    def files(self, node):
-        return node.client.status(self.stream).files
-
-    def check(self, node, version, asked=None):
-        with node.client.lease(self.stream, asked) as lease:
-            assert (lease.info.version, lease.info.proven) == (version, True)
-            assert files_of(lease.path) == self.truth[version]
-
-    def weights(self, node):
-        return sorted((node.home / "slots" / self.stream).glob("*/*.safetensors"))
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +52,9 @@ def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tm
     assert host.client.status(run.stream).current.version == 5
     assert (run.files(host).version, run.files(host).pending_steps) == (3, 2)
     assert re.fullmatch(rf"a lease by .*process {os.getpid()}\)?", run.files(host).rebuild_reason)
-    until(lambda: re.search(rf'"files rebuilt".*"{run.stream}"|"{run.stream}".*"files rebuilt"', host.log.read_text()))
+    wait_until(
+        lambda: re.search(rf'"files rebuilt".*"{run.stream}"|"{run.stream}".*"files rebuilt"', host.log.read_text())
+    )
     host.client.pull(run.stream, tmp_path / "out")
     assert files_of(tmp_path / "out") == run.truth[5]
     assert (run.files(host).pending_steps, len(run.weights(host))) == (0, 1)
@@ -120,7 +68,7 @@ def test_steps_are_committed_during_a_lease_and_a_second_slot_serves_them(run):
         run.check(two, 3)
         assert files_of(first.path) == files_of(second.path) == run.truth[1]
     run.check(one, 3)
-    until(lambda: len(run.weights(two)) == 1)
+    wait_until(lambda: len(run.weights(two)) == 1)
 
 
 def test_other_tensors_rebuild_the_files_and_say_so_but_another_split_does_not(run):
@@ -147,9 +95,9 @@ def test_the_slot_leaves_memory_after_a_lease_and_after_a_verification(run):
     with host.client.lease(run.stream) as lease:
         files_of(lease.path)
         assert cached_bytes()
-    until(lambda: not cached_bytes())
+    wait_until(lambda: not cached_bytes())
     assert not any(each.bad for each in host.client.verify(run.stream))
-    until(lambda: not cached_bytes())
+    wait_until(lambda: not cached_bytes())
 
 
 @pytest.mark.extended

@@ -4,10 +4,12 @@ import shutil
 
 import pytest
 from daemon.conftest import WAIT_S
-from daemon.end_to_end.test_on_demand_host import Run, add_host, configure, until
-from daemon.mirror.test_end_to_end import said, set_mirror
 from local_fleet import CommandError
 from support.checkpoints import files_of, model, write
+from support.logs import said
+from support.mirrors import set_mirror
+from support.on_demand import Run, add_host, configure
+from support.timing import wait_until
 
 
 @pytest.fixture
@@ -46,7 +48,7 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     set_mirror(head, url)
     head.start()
     run.step(count=2)
-    until(lambda: said(head, "mirrored"))
+    wait_until(lambda: said(head, "mirrored"))
     host = run.fleet.add("host", "eu-west/b", start=False)
     set_mirror(host, url)
     configure(host, rebuild="on_demand", slots=1, retain_versions=1)
@@ -54,7 +56,7 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     head.stop()
     edit(head, f'listen = "{head.address}"', 'listen = ""')
     head.start()
-    until(lambda: said(head, "mirrored")[-1]["version"] == 2)
+    wait_until(lambda: said(head, "mirrored")[-1]["version"] == 2)
     host.start()
     assert host.client.wait(run.stream, 2, WAIT_S)
     run.step(host)
@@ -94,7 +96,7 @@ def test_a_host_takes_over_from_its_pending_steps_and_the_others_follow(run):
     run.step(heir, other, count=4)
     take_over(run, heir)
     run.step(other)
-    until(lambda: run.files(other).version == 5)
+    wait_until(lambda: run.files(other).version == 5)
     assert run.files(other).rebuild_reason == "a new epoch began"  # and not a snapshot
     run.step(other)
     assert behind(run, other) == (5, 1)
@@ -110,7 +112,7 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     edit(head, '# upload = ""', 'upload = "20kB/s"')
     head.start()
     head.publish(write(tmp_path / "unrelated", model(seed=9)), run.stream, "--base")
-    until(lambda: heir.client.status(run.stream).progress)
+    wait_until(lambda: heir.client.status(run.stream).progress)
     take_over(run, heir)
     run.check(heir, 4)
     assert heir.client.publish(tmp_path / "3", stream=run.stream).changed_fraction < 0.01
@@ -122,9 +124,9 @@ def test_pending_steps_count_as_a_copy_and_the_last_one_is_guarded(run, tmp_path
     run.step(first, last, count=4)
     run.fleet.head.stop()
     run.fleet.head.command("leave", "--yes", "--force")
-    until(lambda: [[each.version for each in peer.heads] for peer in first.client.peers()] == [[4]])
+    wait_until(lambda: [[each.version for each in peer.heads] for peer in first.client.peers()] == [[4]])
     first.command("leave", "--yes")
-    until(lambda: not last.client.peers())
+    wait_until(lambda: not last.client.peers())
     last.client.pin(run.stream, 3)
     assert not any(each.bad for each in last.client.verify(run.stream))
     assert behind(run, last) == (1, 3)

@@ -8,7 +8,7 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from benchmarks import engine_device
 from daemon.engines.test_bulk_placements import delta
-from daemon.test_pretend_cuda import Experts
+from daemon.on_cuda import Experts
 from support.pretend_cuda import pretend_cuda
 
 from patchswarm.daemon.engines.placement import devices

@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
 from daemon.gateway.test_draft_models import Rank as DraftRank
-from daemon.test_pretend_cuda import Experts
+from daemon.on_cuda import Experts
 from support.pretend_cuda import pretend_cuda
 from support.relative import as_tensor, kinds_of, relative_delta, sums_of
 

@@ -1,11 +1,20 @@
-"""Keep object-store clients on loopback: without credentials they would query a cloud metadata address."""
+"""Mirrors for tests. Their clients stay on loopback: without credentials they would query a cloud metadata address."""
 
 import os
 import secrets
 import socket
 
 import pytest
+from daemon.mirror.mirrored import Heads, Place
 from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
+
+from patchswarm.daemon.mirror import audit, reader, service, writer
+from patchswarm.daemon.mirror.state import pins
+from patchswarm.daemon.mirror.state import writer as state_writer
+from patchswarm.daemon.pki import state_barrier
+from patchswarm.daemon.publish import restore_guard
+from patchswarm.daemon.replica.upkeep import maintenance
+from patchswarm.protocol.swarm import mirror_fallback
 
 
 @pytest.fixture(autouse=True)
@@ -35,3 +44,37 @@ def s3(s3_endpoint, closed_endpoint, monkeypatch):
     with serving(front) as url:
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         yield front
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
+    for module in (reader, service, writer):
+        monkeypatch.setattr(module, "TURN_S", 0.02)
+    monkeypatch.setattr(service, "RETRY_S", 0.1)
+    monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
+    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
+
+
+@pytest.fixture
+def place(root):
+    (root / "mirror").mkdir()
+    return Place(root / "mirror")
+
+
+@pytest.fixture
+def frequent_listings(monkeypatch):
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(audit, "SECONDS_PER_CHUNK", 0)
+
+
+@pytest.fixture
+def heads(root, place, monkeypatch):
+    monkeypatch.setattr(state_writer, "RETRY_S", 0.05)
+    monkeypatch.setattr(pins, "TURN_S", 0.05)
+    for module in state_barrier, state_writer:
+        monkeypatch.setattr(module, "WAIT_S", 30.0)
+    for name, seconds in ("WAIT_S", 0.2), ("_SLACK_S", 30.0):
+        monkeypatch.setattr(restore_guard, name, seconds)
+    return Heads(root, place)

@@ -1,24 +1,10 @@
 """Real daemons and a mirror: a member whose whole fleet is gone comes back to the newest version."""
 
-import json
-
 from support.checkpoints import files_of
+from support.logs import said
+from support.mirrors import set_mirror
 from support.streams import model, write_tree
 from support.timing import until
-
-
-def set_mirror(node, url):
-    """Say so in the node's config.toml, where the key stands with its default."""
-    config = node.home / "config.toml"
-    text = config.read_text()
-    assert text.count('# url = ""') == 1
-    config.write_text(text.replace('# url = ""', f'url = "{url}"').replace("# poll_s = 5.0", "poll_s = 0.2"))
-
-
-def said(node, message):
-    """What the node logged under this message."""
-    lines = (json.loads(line) for line in node.log.read_text().splitlines() if line.startswith("{"))
-    return [line for line in lines if line["message"] == message]
 
 
 async def test_a_member_that_was_off_catches_up_after_everybody_else_is_gone(own_fleet, stream, tmp_path):

@@ -9,14 +9,11 @@ from unittest import mock
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
+from daemon.mirror.mirrored import (
     STREAM,
     a_member,
-    has_problem,
     mirrored_up_to,
-    place,
     published,
-    quick,
     session,
     whole,
 )
@@ -43,8 +40,6 @@ from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.manifest import Header, Route, StreamRecord, Subject
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
-
-# ruff: noqa: F811
 
 
 class Homes:

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from daemon.mirror.test_head_state import heads, place, quick, session  # noqa: F401
 from golden.protocol_examples import public
 from support.timing import until
 
@@ -29,8 +28,6 @@ from patchswarm.protocol.wire.manifest import SERIAL_BITS, IssuedMembership, Iss
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import sign
-
-# ruff: noqa: F811
 
 STRANGER = Ed25519PrivateKey.generate()
 

@@ -2,20 +2,16 @@
 
 import asyncio
 import contextlib
-import itertools
 
 import pytest
-from daemon.mirror.test_mirroring import (  # noqa: F401
+from daemon.mirror.mirrored import (
     STREAM,
-    a_head,
     has_problem,
     mirrored_up_to,
-    place,
     published,
-    quick,
     session,
 )
-from daemon.single import Single, member_of
+from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.streams import read_tree
@@ -25,78 +21,21 @@ from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli.cluster.keys import mirror_change
 from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionError
 from patchswarm.daemon.config import schema
-from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError, UnreachableError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
 from patchswarm.daemon.mirror import audit
 from patchswarm.daemon.mirror.bucket import Bucket, BucketError
 from patchswarm.daemon.mirror.recovery_format import decrypt, encrypt
-from patchswarm.daemon.mirror.state import pins, writer
-from patchswarm.daemon.pki import enrollment, invites, state_barrier
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.mirror.state import writer
+from patchswarm.daemon.pki import invites, state_barrier
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError, Term
-from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.service.tensors.head_link import Enter
 from patchswarm.daemon.sharded.job_order import JobOrder
-from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
-
-# ruff: noqa: F811
-
-
-class Heads:
-    """The homes of one head with a fenced mirror."""
-
-    def __init__(self, root, place):
-        self.root, self.place, self.names = root, place, map(str, itertools.count())
-        self.home, _ = a_head(root, place)
-        schema.change(self.home, {"mirror": {"url": place.write, "fence": True}})
-        self.back_up()
-
-    def back_up(self):
-        (self.root / "backup").write_bytes(backup.create(self.home))
-
-    def restore(self, command=backup.ensure_restored):
-        self.home = Home.at(self.root / next(self.names))
-        command(self.root / "backup", self.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}})
-        return self
-
-    def running(self):
-        return Single(self.home, Config.load(self.home)).running()
-
-    def invite(self, **options):
-        return enrollment.invite(self.home, Identity.load(self.home), Config.load(self.home), ttl_s=600, **options)
-
-    def withdraw(self, token):
-        assert invites.withdraw(self.home.invites, decode_token(token).invite.hex())
-
-    async def join(self, token):
-        home, addresses = Home.at(self.root / next(self.names)), Config.load(self.home).node.addresses
-        return (await enrollment.join(token, home, site="b", listen="", addresses=addresses)).node_id
-
-    @contextlib.contextmanager
-    def outage(self):
-        away = self.place.folder.rename(self.root / "away")
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(state_barrier, "WAIT_S", 0.1)
-            yield
-        away.rename(self.place.folder)
-
-
-@pytest.fixture
-def heads(root, place, monkeypatch):
-    monkeypatch.setattr(writer, "RETRY_S", 0.05)
-    monkeypatch.setattr(pins, "TURN_S", 0.05)
-    for module in state_barrier, writer:
-        monkeypatch.setattr(module, "WAIT_S", 30.0)
-    for name, seconds in ("WAIT_S", 0.2), ("_SLACK_S", 30.0):
-        monkeypatch.setattr(restore_guard, name, seconds)
-    return Heads(root, place)
 
 
 async def job_number(head, name):

@@ -10,128 +10,39 @@ import shutil
 import sys
 import urllib.request
 
-import msgspec
 import pytest
-from benchmarks.step.footprint import files_in
-from daemon.nodes import Head, make_head, make_member
+from daemon.mirror.mirrored import (
+    STREAM,
+    Place,
+    a_head,
+    a_member,
+    has_problem,
+    mirrored_up_to,
+    mirroring,
+    publish_more,
+    published,
+    session,
+    whole,
+)
 from daemon.single import Single
 from support.checkpoints import model as tensors_of
 from support.checkpoints import write
 from support.mirrors import S3_BUCKET, nginx, web_server
 from support.plain_job import job
-from support.streams import model, read_tree, write_tree
 from support.timing import until
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, stream, transfer, writer
 from patchswarm.daemon.mirror.record import inherited_url, written_records
 from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
-from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import heartbeat
-from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.errors import SealError
-from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import MirrorRecord, Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
 from patchswarm.protocol.wire.signatures import sign
-
-STREAM = "secret-run"
-
-
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
-    for module in (reader, service, writer):
-        monkeypatch.setattr(module, "TURN_S", 0.02)
-    monkeypatch.setattr(service, "RETRY_S", 0.1)
-    monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
-    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
-
-
-class Place:
-    """A folder that is the mirror, as the publisher writes it and as others read it."""
-
-    def __init__(self, folder, write="", read=""):
-        self.folder = folder
-        self.write = write or f"file://{folder}"
-        self.read = read or self.write
-
-    @property
-    def files(self):
-        found = {}
-        for path in files_in(self.folder):
-            with contextlib.suppress(FileNotFoundError):  # the head has just deleted or renamed it
-                found[path] = path.read_bytes()
-        return found
-
-    @property
-    def chunks(self):
-        return {path: data for path, data in self.files.items() if path.parent.parent.name == "chunks"}
-
-    @property
-    def list(self):
-        (path,) = self.folder.glob("*/objects")
-        return path
-
-
-@pytest.fixture
-def place(root):
-    (root / "mirror").mkdir()
-    return Place(root / "mirror")
-
-
-def mirroring(config: Config, url, **storage) -> Config:
-    return msgspec.structs.replace(
-        config,
-        mirror=Mirror(url, 0.1),
-        storage=msgspec.structs.replace(config.storage, **storage),
-    )
-
-
-def a_head(root, place, **storage):
-    made = make_head(root / "head")
-    return made.home, mirroring(made.config, place.write, **storage)
-
-
-def a_member(root, head_home, head_config, place, name="member"):
-    """The home and configuration of a member that dials the head, and accepts nobody."""
-    home = make_member(Head(head_home, head_config, Identity.load(head_home)), root / name)
-    replace = msgspec.structs.replace
-    config = replace(
-        head_config,
-        node=replace(head_config.node, site="b", listen="", advertise=(), seeds=(head_config.node.listen,)),
-        local=replace(head_config.local, socket=home.root / "s"),
-        storage=replace(head_config.storage, slot_dir=home.root / "slots"),
-        mirror=Mirror(place.read, 0.1),
-    )
-    return home, config
-
-
-async def published(head, root, steps, **options):
-    directory = write_tree(root / "trainer" / str(steps), model(1, steps))
-    made = await head.publish(STREAM, directory, **options)
-    return made.slot.version
-
-
-def session(node):
-    (only,) = node.node._mirroring._sessions.values()
-    return only
-
-
-async def mirrored_up_to(head, version):
-    """Wait until the mirror's list holds a version."""
-
-    def holds():
-        routes = head.driver.swarm.gossip.routes(STREAM)
-        made = {each.attempt for each in routes if each.version == version}
-        return made and made <= head.driver.swarm.downloader.planner.mirrored.get(STREAM, set())
-
-    await until(holds)
 
 
 async def knows_the_mirror(member):
@@ -145,10 +56,6 @@ def dials_nobody(member, monkeypatch):
     return member
 
 
-def whole(root, steps, slot):
-    return read_tree(slot.path) == read_tree(root / "trainer" / str(steps))
-
-
 async def with_one_version(root, place, **storage):
     """A head that published one version, and a member that got it from the head; both have ended."""
     head_home, head_config = a_head(root, place, **storage)
@@ -160,14 +67,6 @@ async def with_one_version(root, place, **storage):
             await member.committed(STREAM, 1)
             await knows_the_mirror(member)
     return (head_home, head_config), (member_home, member_config)
-
-
-async def publish_more(head, root, *steps, **options):
-    """Start the head again, publish, mirror, end."""
-    async with Single(*head).running() as running:
-        for step in steps:
-            await published(running, root, step, **options)
-        await mirrored_up_to(running, running.driver.swarm.gossip.head(STREAM).version)
 
 
 # -- reading -------------------------------------------------------------------------------------------------
@@ -513,12 +412,6 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
 # -- losses and slow deletes ---------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def frequent_listings(monkeypatch):
-    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.05)
-    monkeypatch.setattr(audit, "SECONDS_PER_CHUNK", 0)
-
-
 def sizes_in(place):
     with contextlib.suppress(FileNotFoundError):  # a temporary file was renamed
         return {path: len(data) for path, data in place.chunks.items()}
@@ -698,10 +591,6 @@ async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, plac
 
 
 # -- mistakes ------------------------------------------------------------------------------------------------
-
-
-def has_problem(node, text):
-    return any(text in each for each in node.node.service.node().problems)
 
 
 @pytest.mark.parametrize("validated", [True, False], ids=["validated", "left to obstore"])

@@ -5,17 +5,14 @@ import math
 import shutil
 
 import pytest
-from daemon.mirror.test_mirroring import (  # noqa: F401 - fixtures
+from daemon.mirror.mirrored import (
     STREAM,
     a_head,
     a_member,
-    frequent_listings,
     has_problem,
     mirrored_up_to,
-    place,
     publish_more,
     published,
-    quick,
     session,
     whole,
 )
@@ -42,8 +39,6 @@ from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NotRetainedError
-
-# ruff: noqa: F811
 
 
 class Loss:

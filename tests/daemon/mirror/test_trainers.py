@@ -8,11 +8,13 @@ import sys
 
 import pytest
 from daemon.conftest import WAIT_S
-from daemon.mirror.test_end_to_end import said, set_mirror
-from daemon.sharded.conftest import Cluster, configure, tensors
+from daemon.sharded.conftest import configure, tensors
 from local_fleet import Node, clean_environment
+from support.logs import said
+from support.mirrors import set_mirror
 from support.released import FIFTH, released_command
 from support.socket_ranks import SIZE, lose_step, save_step, steps
+from support.timing import wait_until
 
 TRAINER = "import sys, patchswarm; [patchswarm.Publisher('s').publish(each) for each in sys.argv[1:]]"
 
@@ -53,7 +55,7 @@ class Run:
         return node
 
     def mirrored(self, version):
-        Cluster.until(lambda: any(each["version"] == version for each in said(self.head, "mirrored")))
+        wait_until(lambda: any(each["version"] == version for each in said(self.head, "mirrored")))
 
     def problems(self):
         return " ".join(each for each in self.head.client.node().problems if "mirror" in each)
@@ -65,7 +67,7 @@ class Run:
 
     def check_mirror_alone(self, version, folder=None):
         self.mirrored(version)
-        Cluster.until(lambda: not self.problems())
+        wait_until(lambda: not self.problems())
         host = self.fleet.add("alone", "far", start=False)
         for node in self.fleet.running():
             node.kill()
@@ -115,7 +117,7 @@ def test_a_mirror_that_is_set_after_the_job_is_filled_from_a_host(run, has):
         trainer.client.publish(run.step(), stream="s")
         run.check(host, version)
     trainer.kill()
-    Cluster.until(lambda: (stored_bytes(host) > SIZE / 2) == (has == "chunks") or said(host, "old chunks deleted"))
+    wait_until(lambda: (stored_bytes(host) > SIZE / 2) == (has == "chunks") or said(host, "old chunks deleted"))
     run.set_mirror()
     run.mirrored(3)
     assert len(said(run.head, "snapshot created in the mirror")) == (has != "chunks")
@@ -130,7 +132,7 @@ def test_a_step_that_left_with_its_node_is_reported_and_the_next_one_arrives(run
     first.client.publish(run.step(), stream="s")
     run.mirrored(1)
     assert lose_step(first, second, next(run.data)) == 2
-    Cluster.until(run.problems)
+    wait_until(run.problems)
     assert "ends at version 1, because no connected node supplies the chunks of version 2" in run.problems()
     first.client.publish(run.step(), stream="s")
     run.check_mirror_alone(3)

@@ -1,34 +1,17 @@
 """Nodes whose only way out is an HTTP proxy."""
 
 import asyncio
-import shutil
 import socket
 import subprocess
 
 import pytest
-from local_fleet import CommandError, Node, free_port
+from local_fleet import CommandError, Node
 from support.checkpoints import files_of, model, write
 
 from patchswarm.daemon.config.proxy import Proxy
 from patchswarm.daemon.config.schema import Node as NodeConfig
 from patchswarm.daemon.net.dial_policy import BURST, DialPolicy, ReachError
 from patchswarm.daemon.pki.http_connect import ProxyError, connect
-
-
-@pytest.fixture
-def tinyproxy(tmp_path):
-    """A real proxy that wants a password. Yields its address and its log."""
-    if not shutil.which("tinyproxy"):
-        pytest.skip("tinyproxy is not installed")
-    port, config, log = free_port(), tmp_path / "tinyproxy.conf", tmp_path / "tinyproxy.log"
-    config.write_text(f"Listen 127.0.0.1\nPort {port}\nBasicAuth me s3cret\nLogLevel Info\nTimeout 600\n")
-    with log.open("w") as output, subprocess.Popen(["tinyproxy", "-d", "-c", config], stdout=output) as process:
-        while process.poll() is None:
-            with socket.socket() as probe:
-                if not probe.connect_ex(("127.0.0.1", port)):
-                    break
-        yield f"127.0.0.1:{port}", log
-        process.kill()
 
 
 def ports_dialed_by(pid):

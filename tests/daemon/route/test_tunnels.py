@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.net.test_proxy import tinyproxy  # noqa: F401
 from daemon.nodes import UTC_NOW
 from daemon.route.test_haproxy import TOKEN, complete, served_by
 from daemon.single import Single, head_of, member_of
@@ -136,7 +135,7 @@ async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_t
                 await asyncio.sleep(0.05)
 
 
-async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(fleet, root, tinyproxy):  # noqa: F811
+async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(fleet, root, tinyproxy):
     certificate, key = write_certificate(root / "gateway")
     endpoint = await fleet.router(ca_file=certificate)
     access = Access(advertise="localhost", token=TOKEN, tls=server_tls(certificate, key))

@@ -7,7 +7,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402, F811
-from daemon.test_pretend_cuda import client, cuda  # noqa: F401
+from daemon.on_cuda import client  # noqa: F401
 from safetensors.torch import load_file
 
 from patchswarm import Publisher

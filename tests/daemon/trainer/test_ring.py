@@ -8,9 +8,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F811
+# ruff: noqa: E402
 from daemon.single import head_of
-from daemon.test_pretend_cuda import cuda  # noqa: F401
 from safetensors.torch import load_file
 from support.pretend_cuda import DEVICES, pretend_cuda
 from support.rank_threads import Job, bytes_of, export_of, shard

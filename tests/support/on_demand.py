@@ -1,0 +1,54 @@
+"""Hosts that rebuild on demand, and a stream to step them through."""
+
+import re
+
+import numpy as np
+from daemon.conftest import WAIT_S
+from support.checkpoints import files_of, model, stepped, write
+
+
+def configure(node, **storage):
+    """Set keys of a stopped node's [storage] table."""
+    path = node.home / "config.toml"
+    text = path.read_text()
+    if not re.search(r"^\[storage\]$", text, re.MULTILINE):
+        text += "\n[storage]\n"
+    for key, value in storage.items():
+        text = re.sub(rf"^{key} =.*\n", "", text, flags=re.MULTILINE)
+        text = re.sub(r"^\[storage\]$", f"[storage]\n{key} = {value!r}", text, flags=re.MULTILINE)
+    path.write_text(text)
+
+
+def add_host(fleet, name, **storage):
+    node = fleet.add(name, "eu-west/b", start=False)
+    configure(node, **{"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage)
+    node.start()
+    return node
+
+
+class Run:
+    """Publishes one stream's versions, and remembers their files."""
+
+    def __init__(self, fleet, stream, root):
+        self.fleet, self.stream, self.root = fleet, stream, root
+        self.random, self.tensors, self.truth = np.random.default_rng(3), model(), {}
+
+    def step(self, *nodes, count=1, fraction=0.001, shards=1):
+        for _ in range(count):
+            version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, fraction)
+            directory = write(self.root / str(version), self.tensors, shards=shards)
+            self.truth[version] = files_of(directory)
+            self.fleet.head.client.publish(directory, stream=self.stream)
+            for node in nodes:
+                assert node.client.wait(self.stream, version, WAIT_S).version == version
+
+    def files(self, node):
+        return node.client.status(self.stream).files
+
+    def check(self, node, version, asked=None):
+        with node.client.lease(self.stream, asked) as lease:
+            assert (lease.info.version, lease.info.proven) == (version, True)
+            assert files_of(lease.path) == self.truth[version]
+
+    def weights(self, node):
+        return sorted((node.home / "slots" / self.stream).glob("*/*.safetensors"))
