@@ -44,7 +44,7 @@ class Single:
         return await self.node.publisher.publish(stream, directory, lambda *_: None, **options)
 
     async def committed(self, stream, version, within_s=PATIENCE_S):
-        """Wait until a version is committed here; its slot."""
+        """Wait until a version is committed here; its slot. The daemon may not have announced it yet."""
         await until(lambda: stream in self.node.replicas, within_s)
         replica = self.node.replicas[stream]
         async with asyncio.timeout(within_s):
@@ -53,6 +53,20 @@ class Single:
                 if current is not None and current.version >= version:
                     return current
                 await changed.wait()
+
+    async def settled(self, stream, version=1):
+        """Wait until a version's build has ended, and the standby slot has followed. A lease can hold that up.
+
+        Returns the newest version, which has no slot if it is pending.
+        """
+
+        def newest_if_idle():
+            replica = self.node.replicas.get(stream)
+            if replica is None or replica.building_lock.locked() or replica.schedule.standby_chain:
+                return None
+            return (newest := replica.newest()) and newest.version >= version and newest
+
+        return await until(newest_if_idle)
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Single]:
