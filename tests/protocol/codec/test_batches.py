@@ -3,14 +3,13 @@
 import numpy as np
 import pytest
 from support.codec import random_bytes, spans_of, stepped
+from support.mutated_chunks import GuardedSlot, attack, valid_chunks
 
 from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.decode import batches as _batches
 from patchswarm.protocol.codec.kernels.memory import address_of
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import BaseMismatchError, CodecError
-
-from .test_hostile import GuardedSlot, attack, valid_chunks
 
 
 class Memory(GuardedSlot):

@@ -6,37 +6,26 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from protocol.gossip.pair import CA, NODE, Node, announce, exchange, learn
 from support.examples import examples
 from support.versions import Publisher, body, header, key_of, membership, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
-from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY, AntiEntropy
+from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.swarm.effects import Forget, Persist, Send
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import Header, NodeRecord, StreamRecord, Subject
-from patchswarm.protocol.wire.messages import Buckets, Object, ObjectKind, Pull, Summary, decode_message, encode_message
+from patchswarm.protocol.wire.messages import Buckets, Object, ObjectKind, Pull, Summary
 from patchswarm.protocol.wire.signatures import object_digest, peek, sign
 
-CA = key_of("ca")
-NODE = digest(raw(key_of("head")))
 FOREIGN = key_of("nobody")
 
 
 @pytest.fixture
 def gossip():
     return Gossip(raw(CA))
-
-
-def learn(gossip, objects):
-    return [gossip.learn(kind, data) for kind, data in objects]
-
-
-def announce(number, key=None, *, subject=Subject.MANIFEST, epoch=1, stream="qwen", tag=""):
-    """A signed header of a made-up body."""
-    name = digest(f"{stream} {epoch} {number} {subject} {tag}".encode())
-    return ObjectKind.HEADER, sign(Header(subject, stream, epoch, number, name), key or key_of(f"publisher {epoch}"))
 
 
 # -- what is believed ----------------------------------------------------------------------------------------
@@ -285,43 +274,6 @@ def test_an_attempt_is_finished_once_its_manifest_is_announced_unless_another_at
 
 
 # -- two nodes -----------------------------------------------------------------------------------------------
-
-
-class Node:
-    """A gossip and its spread, with one link to another node."""
-
-    def __init__(self):
-        self.gossip = Gossip(raw(CA))
-        self.effects = []
-        self.learned = []
-        self.links = {0: PeerState(0, b"", b"", True, 0.0, 0.0, peek(node_record(CA, key_of("peer")), NodeRecord))}
-        self.spread = AntiEntropy(
-            self.gossip,
-            self.links,
-            self.effects.append,
-            lambda value, _: self.learned.append(value),
-            lambda _: None,
-            lambda stream: stream != "ignored",
-            random.Random(1),
-        )
-
-    def sent(self):
-        messages = [effect.message for effect in self.effects if isinstance(effect, Send)]
-        self.effects[:] = [effect for effect in self.effects if not isinstance(effect, Send)]
-        return messages
-
-
-def exchange(one, two, now_s=0.0):
-    """Carry messages between two nodes until both are silent; returns how many there were."""
-    count = 0
-    while True:
-        moved = [(two, one.sent()), (one, two.sent())]
-        if not any(messages for _, messages in moved):
-            return count
-        for receiver, messages in moved:
-            for message in messages:
-                count += 1
-                receiver.spread.handle_message(receiver.links[0], decode_message(encode_message(message)), now_s)
 
 
 def random_objects(chance):

@@ -4,7 +4,7 @@ import random
 from unittest.mock import Mock
 
 import pytest
-from protocol.gossip.test_state import CA, NODE, Node, announce, exchange, learn
+from protocol.gossip.pair import CA, NODE, Node, announce, exchange, learn
 from support.swarm_world import World
 from support.versions import Publisher, raw
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from protocol.codec.test_hostile import SIZES, attack, valid_chunks
 from support.codec import changed_copy, random_bytes, spans_of
 from support.examples import examples
+from support.mutated_chunks import SIZES, attack, valid_chunks
 from support.relative import steps_between
 
 from patchswarm.daemon.client import delta as reader

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from storage.patch.test_encoder import Head, flip, silent_damage  # noqa: F401
+from storage.patch.head import Head, flip
 from support.streams import manifest_of
 from support.sums import every_kind, named_sums, sums_of_tree
 
@@ -10,6 +10,8 @@ from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.errors import SlotDamagedError
 from patchswarm.storage.patch.sources import Parent
 from patchswarm.storage.patch.sums import RunningSums, digests_and_sums
+
+pytestmark = pytest.mark.usefixtures("silent_damage")
 
 WEIGHTS = "b.safetensors"
 
