@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import math
+import os
 import shutil
 import signal
 import subprocess
@@ -12,7 +13,7 @@ from collections import Counter
 
 import pytest
 from daemon.single import head_of, member_of, short_path
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from support import forking, jitter, no_sync
 from support.logs import logging_restored
 
@@ -30,8 +31,11 @@ LONG_FIRST = (
 )
 SHORT_LAST = "protocol/"
 
-settings.register_profile("patchswarm", deadline=None, print_blob=True)
-settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25)
+# CI judges every commit by the same examples. The default run draws new ones each time.
+settings.register_profile(
+    "patchswarm", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True, print_blob=True
+)
+settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25, derandomize=False)
 settings.load_profile("patchswarm")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -48,6 +52,8 @@ def pytest_addoption(parser):
 def pytest_runtest_protocol(item):
     """Fork the commands and daemons that a test and its fixtures start, and skip their waits for the disk."""
     with pytest.MonkeyPatch.context() as patch, logging_restored():
+        # Beside busy workers, a snapshot at the lowest priority would take minutes.
+        patch.setattr("patchswarm.storage.patch.encoder._LOWEST", os.nice(0))
         if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
             patch.setattr(subprocess, "Popen", forking.Popen)
         if marker := item.get_closest_marker("preload"):

@@ -156,7 +156,8 @@ def become(_program, line):
 def run(arguments):
     """Do what the interpreter does with these arguments."""
     program, *rest = arguments[1:] if arguments[0] in {"-c", "-m"} else arguments
-    is_supervisor = (program == DAEMON or program.endswith("/patchswarm")) and SUPERVISORS.intersection(rest[:1])
+    is_command = program == DAEMON or program.endswith(("/patchswarm", "cli import main; main()"))
+    is_supervisor = is_command and SUPERVISORS.intersection(rest[:1])
     sys.argv = [program, *rest]
     if is_supervisor and (keeper := split_off_keepers()):
         run(keeper)
@@ -213,6 +214,8 @@ def main():
     inherit(request, descriptors)
     if not request["syncs"]:
         skip_syncs()
+    if encoder := sys.modules.get("patchswarm.storage.patch.encoder"):
+        encoder._LOWEST = os.nice(0)  # as in conftest.py
     if request["patient_peers"]:
         runpy.run_path(str(Path(__file__).with_name("patient_peers.py")))["apply"]()
     if request["jitter"]:
