@@ -95,6 +95,7 @@ class Outages:
     @contextlib.asynccontextmanager
     async def watching(self, router: Haproxy) -> AsyncIterator[None]:
         """Hold requests and cut frozen ones while the context lasts. Held requests then get their 503."""
+        self._noted.clear()  # the end of the previous HAProxy has left it set
         server = await asyncio.start_server(self._hold, "127.0.0.1", 0, backlog=65535)
         try:
             async with asyncio.TaskGroup() as tasks:
