@@ -4,12 +4,12 @@ import asyncio
 import subprocess
 
 import pytest
-from compat.mixed_fleet import CURRENT, Service, until_status
+from compat.mixed_fleet import CURRENT, Service, reaches, until_status
 from daemon.gateway.drivers.recorded import RecordedVllm
-from daemon.route.test_placement import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
-from daemon.single import head_of
+from daemon.route.storing_fleet import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from local_fleet import free_port
 from support.released import FIFTH, FOURTH, THIRD, released_command
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.route import haproxy
@@ -17,10 +17,8 @@ from patchswarm.daemon.route import haproxy
 pytestmark = pytest.mark.extended
 
 
-@pytest.fixture
-async def head(root):
-    async with head_of(root) as node:
-        yield node
+async def both_serve_b(router, *gateways):
+    return await answers(router, "b") == {(each.url, "1") for each in gateways}
 
 
 async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):  # noqa: F811
@@ -38,19 +36,21 @@ async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):
 
 async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, site, head):  # noqa: F811
     troubled, sound = [await fleet.join(**ADAPTERS) for _ in range(2)]
+    await troubled.until(lambda status: status.ready)
     troubled.engine.refused.add("a")
     await fleet.publish("a", 2)
     await until_unready(troubled, "a")
     router, _ = site.start(released_command(FOURTH), "route", "--stream", "b", "--home", head.home.root)
     await until_status(router, 200, "/v1/completions", {"model": "a", "weight_version": {"min_version": 2}})
-    await fleet.client.wait_fleet("b", 1, timeout_s=20)
-    assert await answers(router, "b") == {(troubled.url, "1"), (sound.url, "1")}
+    await fleet.client.wait_fleet("b", 1, timeout_s=PATIENCE_S)
+    await until(lambda: both_serve_b(router, troubled, sound))
     assert await answers(router, "a") == {(sound.url, "2")}
 
 
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
 async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, head, root, release):  # noqa: F811
     troubled, sound = [await fleet.join(**ADAPTERS, wait_on_update_calls=True, grace_s=0) for _ in range(2)]
+    await troubled.until(lambda status: status.ready)
     socket, listen = root / "admin.sock", f"127.0.0.1:{free_port()}"
     line = ("route", "--stream", "b", "--home", head.home.root, "--haproxy-socket", socket)
     printing = [*released_command(release), *line, "--listen", listen, "--print-config"]
@@ -64,8 +64,8 @@ async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, 
         await fleet.publish("a", 2)
         await until_unready(troubled, "a")
         await sound.until(lambda status: status.ready and status.streams[0].applied.version == 2)
-        await fleet.client.wait_fleet("b", 1, timeout_s=20)
-        assert await answers(router, "b") == {(troubled.url, "1"), (sound.url, "1")}
+        await fleet.client.wait_fleet("b", 1, timeout_s=PATIENCE_S)
+        await until(lambda: both_serve_b(router, troubled, sound))
         assert await answers(router, "a") == {(sound.url, "2")}
         await sound.engine.allow(0)
         running = asyncio.create_task(router.ask("/v1/completions", {"model": "a", "prompt": "hi", "max_tokens": 2}))
@@ -81,13 +81,17 @@ async def test_a_released_router_avoids_a_contradicting_engine_and_a_released_ga
     where = ("--stream", "qwen", "--home", head.home.root)
     site.start(released_command(FIFTH), "gateway", "--engine", "vllm", "--engine-url", unchecked.url, *where)
     router, _ = site.start(released_command(FIFTH), "route", *where)
-    async with host.gateway(head.config.local.socket, engine="vllm", engine_url=refused.url, watch_s=0.5) as gateway:
-        await until_status(router, 200, "/v1/completions", {"model": "model"})
+    await until_status(router, 200, "/v1/completions", {"model": "model"})
+    async with host.gateway(
+        head.config.local.socket, engine="vllm", engine_url=refused.url, watch_s=500 * MS
+    ) as gateway:
+        await gateway.at(1)
+        await until(lambda: reaches(fleet.client, 2))
         declared = {"logprobs_mode": "processed_logprobs"}
         await fleet.client.publish(root / "qwen1", stream="qwen", allow_incomplete=True, engine_settings=declared)
         await gateway.at(2)
         refused.generated.clear()
-        await fleet.client.wait_fleet("qwen", 2, timeout_s=120)
+        await fleet.client.wait_fleet("qwen", 2, timeout_s=PATIENCE_S)
         assert {(await router.ask("/v1/completions", {"model": "model"})).status for _ in range(8)} == {200}
         (listed,) = (await fleet.client.fleet("qwen")).hosts
         assert (refused.generated, [each.settings for each in listed.gateways]) == ([], ["unchecked", "refused"])

@@ -3,10 +3,11 @@
 import pytest
 from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import Fleet
-from daemon.serve.test_turns import generated, serve_on
+from daemon.serve.hosts import outcome, serve_on
 from support.released import FOURTH, THIRD, released_command
+from support.timing import PATIENCE_S, until
 
-from daemon.gateway import test_reload_turns as reloads
+from daemon.gateway import reloads
 from patchswarm import AsyncClient
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -39,13 +40,16 @@ async def test_an_old_daemon_carries_the_turns_and_its_own_engine_restarts_at_on
             assert turn.phase == "restarting"
             (root / "hold").unlink()
             for serve in (beside_old, beside_new):
-                assert await generated(serve.session, serve.url, wait_s=200) == (2, 2)
-            assert fleet.head.client.wait_fleet("qwen", 2, timeout_s=120).reached == 2
+                assert await outcome(serve.session, serve.url, wait_s=200) == (2, 2)
+            assert fleet.head.client.wait_fleet("qwen", 2, timeout_s=PATIENCE_S).reached == 2
         assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)]
 
 
 @pytest.mark.usefixtures("patient_peers")
 async def test_an_old_head_carries_the_turns_to_reload_and_its_barrier_ends_the_wait(root):
+    async def all_run():
+        return [each.phase for (each,) in (await client._turns("qwen")).nodes.values()] == ["running"] * 3
+
     with Fleet(root) as fleet:
         add(fleet, "head", released_command(FOURTH)).start()
         for name in "ab":
@@ -58,6 +62,6 @@ async def test_an_old_head_carries_the_turns_to_reload_and_its_barrier_ends_the_
                 await reloads.publish(client, root, 2)
                 await beside_old.at(2)
                 await beside_new.until(lambda status: status.note == reloads.WAITS.format(2))
-                assert [each.phase for (each,) in (await client._turns("qwen")).nodes.values()] == ["running"] * 3
+                await until(all_run)
                 assert (await client.wait_fleet("qwen", 2, hosts=2)).reached == 2
         assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2

@@ -4,7 +4,8 @@ import asyncio
 import json
 import re
 
-from daemon.route.test_placement import StoringEngine, router_of
+from daemon.route.routers import router_of
+from daemon.route.storing_fleet import StoringEngine
 from engines.conftest import HEADERS
 
 from daemon.gateway import host

@@ -7,6 +7,7 @@ shares the server's seed for `hash()`. A test to which that matters is marked `r
 its files only if the test does (see no_sync.py).
 
 Commands on a host of the WAN lab are forked too, and so are those that a forked `serve`, `train` or `check` starts.
+That includes an engine of `stand_in_engine.install(forked=True)`.
 
 A test marked `preload(*modules)` also forks its Python programs, from a server that has loaded only those modules, and
 the engines of `serve` and `check` that are Python scripts. It may add to PYTHONPATH. A server lasts for the whole run,
@@ -127,6 +128,9 @@ def _parse(line):
         case ["nice", "-n", nice, "nsenter", network, "setpriv", "--pdeathsig", "KILL", "--", *rest]:
             inner = _parse(rest)
             return inner and (inner[0], inner[1] | {"lab_host": (int(nice), network.removeprefix("--net="))})
+        case ["nsenter", network, "--", *rest] if network.startswith("--net="):
+            inner = _parse(rest)
+            return inner and (inner[0], inner[1] | {"lab_host": (0, network.removeprefix("--net="))})
         case ["env", path, *rest] if path.startswith("PYTHONPATH="):
             inner = _parse(rest)
             return inner and ({"PYTHONPATH": path.removeprefix("PYTHONPATH=")}, inner[1])
@@ -141,6 +145,14 @@ def _is_python_script(path):
     with contextlib.suppress(OSError), Path(path).open("rb") as file:
         return file.readline(4096).rstrip().removesuffix(b" -P") == b"#!" + os.fsencode(sys.executable)
     return False
+
+
+def _wrapped_program(path):
+    """Return the Python command line of a shell wrapper that asks to be forked, or None."""
+    with contextlib.suppress(OSError), Path(path).open("rb") as file:
+        found = re.fullmatch(rb'#!/bin/sh\nexec (.*) "\$@" # forked\n', file.read(4096))
+        return found and os.fsdecode(found[1]).split()
+    return None
 
 
 def _umask():
@@ -222,6 +234,8 @@ class KeeperPopen(Popen):
             name = line[9]
         elif self.preload and _is_python_script(line[5]):
             name = "engine"
+        elif wrapped := _wrapped_program(line[5]):
+            name, line = "engine", [*line[:5], *wrapped, *line[6:]]
         else:
             return None
         return {}, {"argv": line[3:], "environment": environment, "is_keeper": True, "name": name}

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import aiohttp
 from local_fleet import COMMAND, free_port
+from support.timing import PATIENCE_S, until
 
 
 def parents():
@@ -35,10 +36,10 @@ def alive(pids):
 
 
 def command_of(pid):
-    """Return a process's arguments. A forked daemon and its keeper have only their name."""
+    """Return a process's arguments. A forked daemon or engine and its keeper have only one that tells which."""
     with contextlib.suppress(OSError):
-        if Path(f"/proc/{pid}/comm").read_text() == "daemon\n":
-            return ["daemon"]
+        if word := {"daemon\n": "daemon", "engine\n": "--port"}.get(Path(f"/proc/{pid}/comm").read_text()):
+            return [word]
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
     return []
 
@@ -46,7 +47,7 @@ def command_of(pid):
 class Serve:
     """One `patchswarm serve`. The engine's output is in `output`, and the rest in `log`."""
 
-    def __init__(self, folder, arguments, environment, within_s=120, command=(COMMAND,)):
+    def __init__(self, folder, arguments, environment, within_s=PATIENCE_S, command=(COMMAND,)):
         self.url, self._within_s = f"http://127.0.0.1:{free_port()}", within_s
         name = uuid.uuid4().hex[:4]
         self._output, self._log = folder / f"engine-{name}.log", folder / f"serve-{name}.log"
@@ -81,11 +82,15 @@ class Serve:
         return next(([pid, *descendants(pid)] for pid in own if word in command_of(pid)), [])
 
     async def until(self, condition, *, running=True):
-        async with asyncio.timeout(self._within_s):
-            while not (found := condition()):
-                assert not running or self.process.poll() is None
-                await asyncio.sleep(0.05)
-        return found
+        """Wait as `timing.until` does, but fail at once if `serve` should be `running` and has ended."""
+
+        async def look():
+            has_ended = self.process.poll() is not None
+            found = await result if asyncio.iscoroutine(result := condition()) else result
+            assert found or not (running and has_ended)
+            return found
+
+        return await until(look, self._within_s)
 
     async def ended(self):
         await self.until(lambda: self.process.poll() is not None, running=False)
@@ -95,14 +100,20 @@ class Serve:
         async with self.session.request("GET" if body is None else "POST", self.url + path, json=body) as response:
             return response.status, json.loads(await response.read())
 
+    async def answering(self, path, condition):
+        """Wait until an answer meets `condition(code, body)`, and return its body."""
+
+        async def look():
+            with contextlib.suppress(aiohttp.ClientError):
+                return condition(*(answer := await self.ask(path))) and answer
+
+        return (await self.until(look))[1]
+
     async def serving(self, version, starts=1):
         """Wait until this version is served by the engine of this start, and return the status."""
-        async with asyncio.timeout(self._within_s):
-            while True:
-                assert self.process.poll() is None
-                with contextlib.suppress(aiohttp.ClientError):
-                    status = (await self.ask("/patchswarm/status"))[1]
-                    started = sum(move["method"] == "start" for move in status["moves"])
-                    if status["ready"] and started >= starts and status["moves"][-1]["version"] == version:
-                        return status
-                await asyncio.sleep(0.05)
+
+        def is_served(_code, status):
+            started = sum(move["method"] == "start" for move in status["moves"])
+            return status["ready"] and started >= starts and status["moves"][-1]["version"] == version
+
+        return await self.answering("/patchswarm/status", is_served)

@@ -26,12 +26,14 @@ TESTS = Path(__file__).parents[1]
 TOO_LONG = "max_model_len is too large"
 
 
-def install(prefix):
-    """Make `prefix` an environment with both programs, and return it."""
+def install(prefix, *, forked=False):
+    """Make `prefix` an environment with both programs, and return it. See forking.py for `forked`."""
     (prefix / "bin").mkdir(parents=True, exist_ok=True)
     for kind in ("vllm", "sglang"):
-        (prefix / "bin" / kind).write_text(f'#!/bin/sh\nexec {sys.executable} -P {__file__} {kind} "$@"\n')
-        (prefix / "bin" / kind).chmod(0o755)
+        new = prefix / "bin" / f"{kind}.new"  # another host may be starting the program
+        new.write_text(f'#!/bin/sh\nexec {sys.executable} -P {__file__} {kind} "$@"{" # forked" * forked}\n')
+        new.chmod(0o755)
+        new.replace(new.with_suffix(""))
     return prefix
 
 

@@ -4,12 +4,12 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from local_fleet import COMMAND, clean_environment
 from support.serving import alive, descendants
+from support.timing import wait_until
 
 torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import save  # noqa: E402
@@ -130,16 +130,15 @@ def test_an_engine_that_does_not_start_gives_its_error_and_leaves_the_log(check)
 
 
 @pytest.mark.extended
-@pytest.mark.real_start
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.real_start), signal.SIGKILL])
 def test_a_signal_leaves_no_process_and_at_most_a_folder_that_the_next_check_deletes(check, number):
     with check.start() as process:
         assert any("Applying step 2" in line for line in process.stderr)
         started = descendants(process.pid)
         process.send_signal(number)
         assert process.wait() == (130 if number == signal.SIGINT else -number)
-    while number == signal.SIGKILL and alive(started):
-        time.sleep(0.1)
+    if number == signal.SIGKILL:
+        wait_until(lambda: not alive(started))
     assert (alive(started), len(list(check.work.glob("*/head")))) == ([], number == signal.SIGKILL)
     (check.model / "config.json").unlink()
     assert check.run()[0] == 3

@@ -5,15 +5,13 @@ import contextlib
 from types import SimpleNamespace
 
 import pytest
-from daemon.gateway.drivers.contract_engine import write_weights
-from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.gateway.reloads import BUSY, WAITS, occupy, publish, slow_host
 from daemon.gateway.simulated import simulated, takes
-from daemon.serve.test_turns import eventually, generated
+from daemon.serve.hosts import outcome
 from daemon.single import member_of
 from local_fleet import COMMAND, free_port
-from support.timing import until
+from support.timing import MS, until
 
-from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.fleet import FleetTurns, Registration, Turn
 from patchswarm.daemon.errors import ConfigError
@@ -21,37 +19,6 @@ from patchswarm.daemon.gateway.update import turns
 from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.route.haproxy import find_haproxy
 from patchswarm.protocol.wire.manifest import Phase, Reload
-
-WAITS = "version {} needs a long reload, and waits for its turn"
-BUSY = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.ASIDE)
-
-
-async def publish(client, root, number):
-    write_weights(root / str(number), number)
-    await client.publish(root / str(number), stream="qwen", label=f"step_{number}")
-
-
-@contextlib.asynccontextmanager
-async def slow_host(socket, **settings):
-    """It serves version 1, and takes its reloads for long ones."""
-    async with (
-        ContractVllm() as engine,
-        host.gateway(socket, engine="vllm", engine_url=engine.url, **settings) as gateway,
-    ):
-        await gateway.until(lambda status: status.moves)
-        gateway.engine = engine
-        gateway.updater.turns.times.measured(1, 1200)
-        yield gateway
-
-
-async def occupy(client, seen_by):
-    """Let an engine beside `client` keep the only place."""
-    await client.register_gateway("busy", Registration(turn=BUSY, ttl_s=600))
-
-    async def is_seen():
-        return any(BUSY in each for each in (await seen_by.updater.context.model.turns()).nodes.values())
-
-    await eventually(is_seen)
 
 
 @pytest.fixture
@@ -81,13 +48,13 @@ async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, h
             listed = (await fleet.client.fleet("qwen")).hosts
             return [each.reachable for one in listed for each in one.gateways] == [True, True]
 
-        await eventually(is_routed)
+        await until(is_routed)
         for each in hosts:
             each.engine.faults["/collective_rpc"] = ["wait"]
         await publish(fleet.client, root, 2)
         for reloading, serving, version in (first, second, 1), (second, first, 2):
             await reloading.until(lambda status: status.state == "loading")
-            answers = await asyncio.gather(*(generated(first.session, f"http://{address}") for _ in range(8)))
+            answers = await asyncio.gather(*(outcome(first.session, f"http://{address}") for _ in range(8)))
             assert answers == [(version, version)] * 8
             assert (await fleet.client.wait_fleet("qwen", 1)).reached == 2
             assert serving.status.note == (WAITS.format(2) if version == 1 else "")
@@ -102,8 +69,8 @@ async def test_the_wait_holds_no_slot_and_ends_for_a_barrier(fleet, root):
         for number in 2, 3:
             await publish(fleet.client, root, number)
             await gateway.until(lambda status, number=number: status.note == WAITS.format(number))
-        assert (await generated(gateway.session, gateway.url, min_version=9, wait_s=0.2))[0] == 409
-        assert await generated(gateway.session, gateway.url) == (1, 1)
+        assert (await outcome(gateway.session, gateway.url, min_version=9, wait_s=0.2))[0] == 409
+        assert await outcome(gateway.session, gateway.url) == (1, 1)
         await fleet.client.wait_fleet("qwen", 3)
         status = await gateway.until(lambda status: len(status.moves) > 1)
         assert (status.moves[1].version, status.note, status.turn.reload) == (3, "", Reload.SERVING)
@@ -168,19 +135,19 @@ async def test_a_short_reload_or_a_share_of_all_takes_no_turn(fleet, root, load_
 
 async def test_a_running_request_ends_before_the_reload(fleet, root, monkeypatch):
     monkeypatch.setattr(turns, "SETTLE_S", 0)
-    monkeypatch.setattr(turns, "POLL_S", 0.01)
+    monkeypatch.setattr(turns, "POLL_S", 10 * MS)
     other = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.SERVING)
     fleet.member.node.service.hosts.register("other", Registration(turn=other, ttl_s=600))
     async with slow_host(fleet.socket) as gateway:
         await gateway.engine.allow(0)
-        answer = asyncio.create_task(generated(gateway.session, gateway.url))
+        answer = asyncio.create_task(outcome(gateway.session, gateway.url))
         await until(lambda: gateway.engine.running)
         await publish(fleet.client, root, 2)
 
         async def is_aside():
             return any(each.reloading for one in (await fleet.client.fleet("qwen")).hosts for each in one.gateways)
 
-        await eventually(is_aside)
+        await until(is_aside)
         assert gateway.status.state == "rebuilt"
         await gateway.engine.allow(None)
         assert await answer == (1, 1)

@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.test_join import Router
+from daemon.route.join_router import Router
 from daemon.single import member_of
 from local_fleet import free_port
 from ray_isolation import ray_environment
@@ -43,13 +43,14 @@ async def own_router(cluster, worker):
     """Start the router that later releases of miles put in front of ours, and return its port."""
     flags = f"--host 127.0.0.1 --port {(port := free_port())} --worker-urls {worker} --policy manual --log-level error"
     await start(cluster, f"sglang_router.launch_router {flags} --disable-circuit-breaker --disable-health-check")
-    async with asyncio.timeout(60):
-        while True:
-            with contextlib.suppress(aiohttp.ClientError):
-                async with cluster.session.get(f"http://127.0.0.1:{port}/readiness") as response:
-                    if response.ok:
-                        return port
-            await asyncio.sleep(0.1)
+
+    async def is_ready():
+        with contextlib.suppress(aiohttp.ClientError):
+            async with cluster.session.get(f"http://127.0.0.1:{port}/readiness") as response:
+                return response.ok
+
+    await until(is_ready)
+    return port
 
 
 async def test_rollouts_updates_and_aborts_go_on_while_either_or_both_routers_are_down(root):
@@ -86,7 +87,7 @@ async def test_rollouts_updates_and_aborts_go_on_while_either_or_both_routers_ar
             await running.end(signal.SIGKILL)
             waits = log().count("waiting up to 60 s")
             answers = asyncio.create_task(call(f"{names}, update_weights_from_disk weight_v000002"))
-            await until(lambda: answers.done() or log().count("waiting up to 60 s") >= waits + 2, 40)  # noqa: B023
+            await until(lambda: answers.done() or log().count("waiting up to 60 s") >= waits + 2)  # noqa: B023
             returning.start()
             assert await answers == [*results, None]
         assert await call("generate") == [2]

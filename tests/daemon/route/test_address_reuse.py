@@ -7,7 +7,10 @@ import shutil
 import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.test_haproxy import complete
+from daemon.route.routers import (
+    complete,
+    until_up,
+)
 from local_fleet import free_port
 from msgspec.structs import replace
 
@@ -74,6 +77,4 @@ async def test_no_request_or_call_reaches_the_engine_that_took_over_an_address(r
             assert (answer.status, answer.headers["X-Patchswarm-Gateway"]) == (200, f"127.0.0.1:{ports[0]}")
         assert (await endpoint.ask("/pause", {})).headers["X-Patchswarm-Gateways"] == "1/2"
         assert (engine.generated, (await stranger.ask("/is_paused")).json()) == ([], {"is_paused": False})
-        async with asyncio.timeout(30):
-            while await router.up(workers) != {workers[0]}:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until_up(router, workers, workers[:1])

@@ -3,28 +3,33 @@
 import asyncio
 import contextlib
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.single import head_of, member_of
+from daemon.route.routers import (
+    TOKEN,
+    router_of,
+)
+from daemon.single import member_of
 from local_fleet import free_port
 from structlog.testing import capture_logs
 from support.certificates import write_certificate
+from support.timing import MS, PATIENCE_S
 
 from daemon.gateway import host
+from daemon.route import reported
+from patchswarm import FleetStatus
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.route import fan_out
 from patchswarm.daemon.route.api import FleetApi, Target
-from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
+from patchswarm.daemon.route.haproxy import RouterError
 from patchswarm.daemon.route.main import _serve_api, _Syncer
-from patchswarm.daemon.route.workers import Worker, WorkerSelector
-
-TOKEN = "a-token-of-sixteen-characters"
+from patchswarm.daemon.route.workers import Worker
 
 
 class Fleet:
@@ -95,7 +100,7 @@ async def test_the_router_is_its_only_worker_whatever_is_registered(fleet):
 
 async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet, monkeypatch):
     for limit in ("UNLISTED_S", "_REPORT_S"):
-        monkeypatch.setattr(fan_out, limit, 60)
+        monkeypatch.setattr(fan_out, limit, PATIENCE_S)
     hosts = [await fleet.join(name) for name in "ab"]
     hosts[1].fresh = False  # it gets no new requests, but still runs one
     fleet.add_dead_host()
@@ -132,13 +137,13 @@ async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet,
     assert (await fleet.router.ask("/pause", {})).status == 200
     held = [asyncio.create_task(each.gateway.generate()) for each in (quick, slow)]
     update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "/run/step_1"}))
-    assert not (await asyncio.wait([update, *held], timeout=0.2))[0]
+    assert not (await asyncio.wait([update, *held], timeout=200 * MS))[0]
     late = await fleet.join("late")
     assert fleet.listed == ["quick", "slow"]  # the others are not known to hold requests
-    monkeypatch.setattr(fan_out, "STRAGGLER_S", 0.1)
-    await quick.node.commit(2, label="step_1")
-    assert (await update).json()["version"] == 2
-    monkeypatch.undo()
+    with monkeypatch.context() as patch:
+        patch.setattr(fan_out, "STRAGGLER_S", 100 * MS)
+        await quick.node.commit(2, label="step_1")
+        assert (await update).json()["version"] == 2
     assert (await fleet.router.ask("/resume", {})).status == 200
     assert fleet.listed == ["quick"]
     assert (await held[0]).json()["meta_info"]["weight_version"] == "1"
@@ -148,13 +153,37 @@ async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet,
     assert fleet.listed == ["quick", "slow", "late"]  # "dead" may still be paused
 
 
-async def test_an_update_does_not_wait_for_a_host_that_has_left(fleet):
+async def test_an_update_does_not_wait_for_a_host_that_has_left(fleet, monkeypatch):
+    monkeypatch.setattr(fan_out, "STRAGGLER_S", 2 * PATIENCE_S)
     staying, _ = await fleet.join("staying"), await fleet.join("leaving")
     update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "step_1"}))
     await staying.node.commit(2, label="step_1")
-    assert not (await asyncio.wait([update], timeout=0.2))[0]
+    assert not (await asyncio.wait([update], timeout=200 * MS))[0]
     del fleet.hosts["leaving"]
-    assert (await asyncio.wait_for(update, fan_out.STRAGGLER_S / 2)).status == 200
+    assert (await asyncio.wait_for(update, PATIENCE_S)).status == 200
+
+
+@pytest.mark.parametrize("fault", ["refuses", "hangs"])
+async def test_a_call_goes_on_with_the_last_sync_if_haproxys_state_cannot_be_read(fleet, monkeypatch, fault):
+    async def up(_workers):
+        if fault == "hangs":
+            await asyncio.Event().wait()
+        raise RouterError("no answer")
+
+    monkeypatch.setattr("patchswarm.daemon.route.main._RECHECK_S", 10 * MS)
+    only, selector = await fleet.join("only"), reported.selector()
+    status = FleetStatus(stream=host.STREAM, epoch=1, latest=9, hosts=[reported.host(1, url=only.gateway.url)])
+    await selector.select(status, up=await selector.select(status))
+    syncer = _Syncer(Mock(socket=None), host.STREAM, selector, None)
+    syncer._caller.node = ""  # no daemon signs its calls
+    syncer.router = Mock(up=AsyncMock(side_effect=up))
+    async with _serve_api(syncer.api) as port, asyncio.timeout(PATIENCE_S):
+        router = host.Gateway(f"http://127.0.0.1:{port}", fleet.router.session, None)
+        for count in 1, 2:  # the first failure leaves no lock behind
+            answer = await router.ask("/abort_request", {"abort_all": True})
+            assert (answer.status, only.engine.count("/abort_request")) == (200, count)
+            assert syncer.router.up.await_count == count
+            assert [each.listed for each in syncer._targets().values()] == [True]
 
 
 async def test_a_new_host_that_is_ahead_of_prime_rls_call_answers_it(fleet):
@@ -190,21 +219,10 @@ async def test_no_call_without_the_token_changes_the_routers_state_or_renews_its
 
 
 @pytest.mark.extended
-async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root):
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
+async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(head, root):
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        head, config = await enter(head_of(root)), RouterConfig(listen=("127.0.0.1", free_port()))
-        client = await enter(AsyncClient(head.config.local.socket))
-        selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
-        syncer = _Syncer(client, host.STREAM, selector, config)
-        task = asyncio.create_task(syncer.run(await enter(run_haproxy(config)), await enter(_serve_api(syncer.api))))
-        stack.push_async_callback(asyncio.wait, [task])
-        stack.callback(task.cancel)
-        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+        client, router = await enter(AsyncClient(head.config.local.socket)), await enter(router_of(head))
 
         async def publish(number):
             write_weights(root / str(number), number)
@@ -216,7 +234,7 @@ async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root
             engine = await life.enter_async_context(ContractSglang(key=TOKEN))
             settings = {"engine_url": engine.url, "engine_keys": (TOKEN,), "wait_on_update_calls": True}
             await life.enter_async_context(host.gateway(member.config.local.socket, **settings))
-            await client.wait_fleet(host.STREAM, 1, hosts=hosts, timeout_s=60)
+            await client.wait_fleet(host.STREAM, 1, hosts=hosts, timeout_s=PATIENCE_S)
             return life
 
         async def step(number, hosts):

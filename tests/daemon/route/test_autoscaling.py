@@ -6,25 +6,25 @@ import json
 import shutil
 import subprocess
 
-import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.single import head_of, member_of
-from local_fleet import free_port
+from daemon.route.routers import (
+    router_of,
+    succeeds,
+)
+from daemon.single import member_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.chart import render
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.fleet import Registration
-from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.load import LoadReport
 from patchswarm.daemon.route.config import METRICS_PATH
-from patchswarm.daemon.route.haproxy import RouterConfig, ServerStats, Stats, find_haproxy, run_haproxy
-from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.haproxy import ServerStats, Stats
 from patchswarm.daemon.route.metrics import render_metrics
-from patchswarm.daemon.route.workers import WorkerSelector
 
 
 def samples(text):
@@ -37,29 +37,19 @@ def values(text):
     }
 
 
-async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(root, monkeypatch):
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
+async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(head, root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.route.haproxy._CHECK", "check inter 100ms rise 1 fall 2")
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        head, config = await enter(head_of(root)), RouterConfig(listen=("127.0.0.1", free_port()))
-        selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
-        syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), host.STREAM, selector, config)
-        api_port, haproxy = await enter(_serve_api(syncer.api, syncer.extend)), await enter(run_haproxy(config))
-        await haproxy.point_api_at(api_port)
-        task = asyncio.create_task(syncer.run(haproxy, api_port))
-        stack.push_async_callback(asyncio.wait, [task])
-        stack.callback(task.cancel)
-        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+        router = await enter(router_of(head))
+        await until(lambda: succeeds(router.ask(METRICS_PATH)))
 
         async def shown(**expected):
-            async with asyncio.timeout(60):
-                while not (now := values((await router.ask(METRICS_PATH)).body.decode())).items() >= expected.items():  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
-            return now
+            async def look():
+                now = values((await router.ask(METRICS_PATH)).body.decode())
+                return now.items() >= expected.items() and now
+
+            return await until(look)
 
         assert set((await shown()).values()) == {0}
         assert (await router.generate()).status == 503

@@ -7,23 +7,22 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import test_utils
 from benchmarks.balance import Host, routed
+from daemon.route.routers import (
+    require_haproxy,
+)
 from local_fleet import free_port
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
-from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.load import LoadReport
 from patchswarm.daemon.route import balancer, steering
 from patchswarm.daemon.route.balancer import FIRST_LIMIT, UNLIMITED, Balancer
-from patchswarm.daemon.route.haproxy import ServerStats, Stats, find_haproxy
+from patchswarm.daemon.route.haproxy import ServerStats, Stats
 from patchswarm.daemon.route.main import _Syncer
 
 
 @pytest.fixture
 def haproxy(monkeypatch):
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
+    require_haproxy()
     monkeypatch.setattr("patchswarm.daemon.route.haproxy._CHECK", "check inter 50ms rise 1 fall 2")
 
 
@@ -38,10 +37,12 @@ def send(router, count, **options):
 
 
 async def step_until(router, condition):
-    async with asyncio.timeout(60):
-        while not condition():
+    async def step():
+        if not (is_met := condition()):
             await router.step()
-            await asyncio.sleep(0.02)
+        return is_met
+
+    await until(step)
 
 
 @pytest.mark.extended_after(1)
@@ -75,8 +76,8 @@ async def test_the_other_rules_let_no_request_wait(rule):
 
 @pytest.mark.usefixtures("haproxy")
 async def test_queued_requests_are_shared_out_before_an_abort_and_end_when_no_host_is_left(monkeypatch):
-    for name in ("_NOBODY_S", "_OPEN_S"):
-        monkeypatch.setattr(steering, name, 0.2)
+    monkeypatch.setattr(steering, "_NOBODY_S", 200 * MS)
+    monkeypatch.setattr(steering, "_OPEN_S", PATIENCE_S)
     hosts = stalled(slots=8), stalled(slots=8)
     async with routed(hosts) as (router,):
         first = send(router, 140)
@@ -84,6 +85,8 @@ async def test_queued_requests_are_shared_out_before_an_abort_and_end_when_no_ho
         await step_until(router, lambda: router.steering.stats.waiting == 12)
         await router.steering.release(router.haproxy)
         await until(lambda: [each.received for each in hosts] == [70, 70])
+        monkeypatch.setattr(steering, "_OPEN_S", 200 * MS)
+        await router.steering.release(router.haproxy)
         await step_until(router, lambda: all(each.limit < 70 for each in router.steering.stats.servers))
         second = send(router, 5)
         await step_until(router, lambda: router.steering.stats.waiting == 5)

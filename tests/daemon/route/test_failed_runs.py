@@ -6,7 +6,10 @@ import json
 import aiohttp
 import pytest
 from aiohttp import test_utils, web
-from daemon.route.test_haproxy import RELAYED, complete, site  # noqa: F401
+from daemon.route.routers import (
+    RELAYED,
+    complete,
+)
 from local_fleet import free_port
 
 from patchswarm.daemon.gateway.errors import EngineFailedError, EngineUnavailableError, GatewayStoppingError
@@ -64,7 +67,7 @@ async def test_only_attempts_that_ran_count_against_the_three_runs(settings):
                     assert (body["error"]["type"], body["error"]["retryable"]) == ("EngineFailedRepeatedly", False)
 
 
-async def test_a_request_that_kills_every_engine_that_runs_it_kills_three_of_five(site):  # noqa: F811
+async def test_a_request_that_kills_every_engine_that_runs_it_kills_three_of_five(site):
     gateways = [await site.gateway(1) for _ in range(5)]
     _, client = await site.router(gateways)
 
@@ -83,7 +86,7 @@ async def test_a_request_that_kills_every_engine_that_runs_it_kills_three_of_fiv
     assert (await complete(client)).status == 200
 
 
-async def test_requests_that_shared_a_failed_engine_part(site):  # noqa: F811
+async def test_requests_that_shared_a_failed_engine_part(site):
     first, *others = [await site.gateway(1) for _ in range(3)]
     haproxy, client = await site.router([first])
     await first.engine.allow(0)

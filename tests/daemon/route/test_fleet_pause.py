@@ -11,20 +11,23 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.route.routers import (
+    require_haproxy,
+    succeeds,
+)
 from daemon.single import head_of, member_of
 from local_fleet import free_port
-from support.timing import until
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.fleet import RouterRegistration
-from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
 from patchswarm.daemon.route import fleet_pause
 from patchswarm.daemon.route.api import _VOTE_S, FleetApi, Target
 from patchswarm.daemon.route.caller import Caller
-from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
+from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
 from patchswarm.protocol.wire.control import PauseState
@@ -87,7 +90,7 @@ class Fleet:
 
 @pytest.fixture
 async def fleet(root, monkeypatch):
-    monkeypatch.setattr(fleet_pause, "ROUND_S", 0.02)
+    monkeypatch.setattr(fleet_pause, "ROUND_S", 20 * MS)
     async with contextlib.AsyncExitStack() as stack:
         head = await stack.enter_async_context(head_of(root))
         write_weights(root / "1", 1)
@@ -100,9 +103,10 @@ async def is_paused(gateway):
 
 
 async def becomes(gateway, *, paused):
-    async with asyncio.timeout(30):
-        while await is_paused(gateway) != paused:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    async def has_become():
+        return await is_paused(gateway) == paused
+
+    await until(has_become)
 
 
 async def call(router, path):
@@ -125,7 +129,7 @@ async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet
     assert (await is_paused(steady), await is_paused(flaky)) == (True, False)
     assert [first.api.admits(str(each.port), (1, 1)) for each in (steady, flaky)] == [True, False]
     fleet.cut = set()
-    await until(lambda: first.api.admits(str(flaky.port), (1, 1)), 30)
+    await until(lambda: first.api.admits(str(flaky.port), (1, 1)))
     assert (await running).json()["meta_info"]["finish_reason"]["type"] == "abort"
     await flaky.engine.allow(None)
 
@@ -202,7 +206,7 @@ async def test_only_a_current_record_of_a_router_with_the_right_counts(fleet, ro
     liar.router.add_get("/health", health)
     fleet.ports.append((await fleet.enter(TestServer(liar))).port)
     router = await fleet.router()
-    await until(lambda: len(checks) > 1, 30)
+    await until(lambda: len(checks) > 1)
     assert router.caller.pause == ""
 
     # A gateway that is behind the trainer's last update sends requests elsewhere.
@@ -254,7 +258,7 @@ async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
     await gateway(None, 1000)
     router = await fleet.router()
     await call(router, "/resume")  # alone, it wins the vote for a caller without the token
-    for delay_s in 0.02, 0.04, 0.06:
+    for delay_s in 20 * MS, 40 * MS, 60 * MS:
         await gateway("right", 1, delay_s)
     assert await update() is None
     await call(router, "/pause")
@@ -325,15 +329,12 @@ async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet)
         await call(router, path)
         assert not router.api.admits(str(port), (1, 1))
         fleet.cut = set()
-        await until(lambda: router.api.admits(str(port), (1, 1)), 30)
+        await until(lambda: router.api.admits(str(port), (1, 1)))
     assert calls == ["/pause", "/resume"]
 
 
 async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_the_state(fleet, root, monkeypatch):
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
+    require_haproxy()
     monkeypatch.setattr(fleet_pause, "ROUND_S", 3600)
     head, config = fleet.head, RouterConfig(listen=("127.0.0.1", free_port()))
     client, gateway = await fleet.enter(AsyncClient(head.config.local.socket)), await fleet.gateway()
@@ -342,20 +343,16 @@ async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_
     router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", fleet.session, None)
     async with run_haproxy(config) as haproxy, _serve_api(syncer.api) as port, asyncio.TaskGroup() as tasks:
         syncing = tasks.create_task(syncer.run(haproxy, port))
-        async with asyncio.timeout(60):
-            while (await router.generate()).status != 200:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until(lambda: succeeds(router.generate()))
         await call(router, "/pause_generation")
         await gateway.end()
         fleet.forget()
         gateway = await fleet.gateway(gateway.port, gateway.engine)
 
         async def generate():
-            while (answer := await router.generate()).status == 503:  # noqa: ASYNC110 -- until HAProxy lists it again
-                await asyncio.sleep(0.02)
-            return answer
+            return (answer := await router.generate()).status != 503 and answer  # once HAProxy lists it again
 
-        held = tasks.create_task(generate())
+        held = tasks.create_task(until(generate))
         await becomes(gateway, paused=True)
         write_weights(root / "2", 2)
         await head.publish(host.STREAM, root / "2", label="weight_v000002")

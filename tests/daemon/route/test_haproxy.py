@@ -5,13 +5,11 @@ To test another version, put its folder first on PATH.
 """
 
 import asyncio
-import contextlib
 import io
 import json
 import os
 import re
 import shutil
-import ssl
 import subprocess
 import time
 from dataclasses import replace
@@ -24,71 +22,32 @@ from aiohttp import test_utils, web
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.route.routers import (
+    RELAYED,
+    TOKEN,
+    complete,
+    require_haproxy,
+    served_by,
+    until_up,
+)
 from daemon.single import head_of, member_of
 from local_fleet import COMMAND, free_port
 from structlog.testing import capture_logs
 from support.certificates import write_certificate
-from support.timing import until
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import BadInputError, ConfigError
-from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
+from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, server_tls
 from patchswarm.daemon.route import haproxy_log
 from patchswarm.daemon.route.config import READY_PATH, RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.main import _drain
 from patchswarm.daemon.route.workers import Worker
 
-try:
-    find_haproxy()
-except ConfigError:
-    pytest.skip("haproxy is not installed", allow_module_level=True)
-
-TOKEN = "a-token-of-sixteen-characters"
-RELAYED = (3, 3)
+require_haproxy()
 with_and_without_relay = pytest.mark.parametrize("haproxy_version", [None, RELAYED], ids=["installed", "relayed"])
-
-
-@pytest.fixture
-async def site(root):
-    """Starts gateways and routers that end with the test."""
-    async with contextlib.AsyncExitStack() as stack:
-
-        async def gateway(version, name="127.0.0.1", **access):
-            folder = root / str(len(list(root.iterdir())))
-            folder.mkdir()
-            node, socket = await stack.enter_async_context(host.daemon(folder))
-            await node.commit(version)
-            engine = await stack.enter_async_context(ContractVllm())
-            started, stop = asyncio.Future(), asyncio.Event()
-
-            async def serve():
-                async with host.gateway(socket, engine="vllm", engine_url=engine.url, access=Access(**access)) as one:
-                    await one.at(version)
-                    started.set_result(one.url)
-                    await stop.wait()
-
-            async def close():
-                stop.set()
-                await task
-
-            task = asyncio.create_task(serve())
-            stack.push_async_callback(close)
-            url = await started
-            worker = Worker(url, name, "127.0.0.1", int(url.rpartition(":")[2]), "tls" in access)
-            return SimpleNamespace(worker=worker, engine=engine, close=close, address=url.removeprefix("http://"))
-
-        async def router(gateways, **settings):
-            config = RouterConfig(listen=("127.0.0.1", free_port()), **settings)
-            haproxy = await stack.enter_async_context(run_haproxy(config))
-            await haproxy.sync([each.worker for each in gateways])
-            connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=config.tls_cert))
-            session = await stack.enter_async_context(aiohttp.ClientSession(connector=connector))
-            scheme = "https" if config.tls_cert else "http"
-            return haproxy, host.Gateway(f"{scheme}://127.0.0.1:{config.listen[1]}", session, None)
-
-        yield SimpleNamespace(gateway=gateway, router=router)
 
 
 @pytest.fixture
@@ -126,16 +85,6 @@ async def stub(request):
         yield SimpleNamespace(
             url=url, session=session, haproxy=haproxy, seen=seen, release=release, post=post, port=server.port
         )
-
-
-async def complete(client, headers=None, path="/v1/completions", **body):
-    return await client.ask(path, {"model": "model", "prompt": "hi", "max_tokens": 2, **body}, headers=headers)
-
-
-async def served_by(client, headers=None):
-    answer = await complete(client, headers)
-    assert answer.status == 200, answer.body
-    return answer.headers["X-Patchswarm-Gateway"]
 
 
 async def test_constraints_and_labels_survive_and_lagging_hosts_cause_retries(site):
@@ -199,9 +148,12 @@ async def test_tokens_and_certificates_are_checked(site, tmp_path, haproxy_versi
     # A client's name for the router is in no gateway's certificate.
     authorized, used = {"Authorization": f"Bearer {TOKEN}", "Host": "localhost.example.test"}, set()
     client.session.connector._ssl.check_hostname = False
-    async with asyncio.timeout(60):
-        while len(used) < 2:  # until the health checks have passed
-            used.update((await complete(client, authorized)).headers.getall("X-Patchswarm-Gateway", ()))
+
+    async def have_passed_checks():
+        used.update((await complete(client, authorized)).headers.getall("X-Patchswarm-Gateway", ()))
+        return len(used) >= 2
+
+    await until(have_passed_checks)
     used |= {await served_by(client, authorized) for _ in range(8)}
     assert used == {each.address for each in gateways[:2]}
     assert (await complete(client)).status == 401
@@ -215,11 +167,8 @@ async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site
     (root / "cfg").write_text(CliRunner().invoke(main, [*line, "--print-config"]).stdout)
     process = await asyncio.create_subprocess_exec(find_haproxy(), "-db", "-f", root / "cfg")
     try:
-        await until(socket.exists)
-        while True:
-            with contextlib.suppress(RouterError):  # the socket exists before it listens
-                await Haproxy(socket, None).sync([gateway.worker])
-                break
+        await Haproxy(socket, None, process).wait_until_started()
+        await Haproxy(socket, None).sync([gateway.worker])
         async with aiohttp.ClientSession() as session:
             assert await served_by(host.Gateway(f"http://{address}", session, None)) == gateway.address
     finally:
@@ -278,7 +227,7 @@ async def test_a_generation_beyond_the_read_timeout_runs_once_and_marks_nothing_
     site, prompt, name, haproxy_version
 ):
     gateway = await site.gateway(1, name)
-    haproxy, client = await site.router([gateway], read_timeout_s=1.0, haproxy_version=haproxy_version)
+    haproxy, client = await site.router([gateway], read_timeout_s=3000 * MS, haproxy_version=haproxy_version)
     await gateway.engine.allow(0)
     answer = await complete(client, prompt=prompt)
     assert (answer.status, answer.json()["error"]["type"]) == (504, "RouterTimeout")
@@ -319,8 +268,7 @@ async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(sit
     await haproxy.sync([wrong], unproven=[wrong])
     assert await haproxy.up([wrong, gateway.worker]) == set()
     await haproxy.sync([gateway.worker], unproven=[gateway.worker])
-    while not await haproxy.up([gateway.worker]):  # noqa: ASYNC110
-        await asyncio.sleep(0.02)
+    await until(lambda: haproxy.up([gateway.worker]))
     assert await served_by(client) == gateway.address
 
 
@@ -346,9 +294,7 @@ async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_reques
         workers = {Worker(f"https://{name}:{port}", name, "127.0.0.1", port, tls=True) for name in gateways}
         haproxy, client = await site.router([], ca_file=root / "ca.pem", haproxy_version=haproxy_version)
         await haproxy.sync(workers)
-        async with asyncio.timeout(30):
-            while await haproxy.up(workers) != workers:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        await until_up(haproxy, workers, workers)
         for prompt in ("hi", "long " * 40_000):
             for version in "1122":  # one of each pair is retried on the other virtual host
                 exact = {"X-Weight-Version-Exact": version, "X-Weight-Version-Wait": "0"}

@@ -13,18 +13,21 @@ from types import SimpleNamespace
 import pytest
 from aiohttp.test_utils import make_mocked_request
 from click.testing import CliRunner
-from daemon.route.test_haproxy import complete
-from daemon.route.test_join import cluster_behind_nat
-from daemon.route.test_placement import ADAPTERS, SIZES, answers, fleet, router_of  # noqa: F401
+from daemon.route.join_router import cluster_behind_nat
+from daemon.route.routers import (
+    complete,
+    router_of,
+)
+from daemon.route.storing_fleet import ADAPTERS, SIZES, answers
 from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from prometheus_client import generate_latest
 from support.homes import STREAM
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 import patchswarm
-from daemon.route import test_workers
+from daemon.route import reported, storing_fleet
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.gateway.access import Access
@@ -34,10 +37,11 @@ from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
 GUIDE = Path(__file__).parents[3] / "docs" / "evaluation.md"
+fleet = storing_fleet.fleet
 
 
 @pytest.fixture
-async def run(fleet, monkeypatch):  # noqa: F811
+async def run(fleet, monkeypatch):
     """`trainee` and `teacher` are engines of the head, and `judge` is on a host that only dials out."""
     monkeypatch.setattr(holds, "RETURN_S", 0)
     names = ("trainee", "teacher", "judge")
@@ -47,7 +51,7 @@ async def run(fleet, monkeypatch):  # noqa: F811
 
     async def step(version):
         await fleet.publish("qwen", version)
-        return await fleet.client.wait_fleet("qwen", version, timeout_s=20)
+        return await fleet.client.wait_fleet("qwen", version, timeout_s=PATIENCE_S)
 
     async def who(headers=None, size=1, **constraint):
         """Return the engine that has run a request, and the weights that it has used."""
@@ -91,7 +95,7 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkey
     assert (await run.step(3)).total == 1
     await run.judge.engine.allow(None)
     assert (await evaluation).json()["choices"][0]["text"] == "2 2 "
-    async with asyncio.timeout(20):  # the paused host would keep any request that went there first
+    async with asyncio.timeout(PATIENCE_S):  # the paused host would keep any request that went there first
         await until(lambda: "2)" in run.router.haproxy._held_pattern)
         for size in SIZES[:2]:
             assert await run.who(size=size, exact_version=2) == ("judge", 2)
@@ -180,7 +184,7 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run,
         assert (told["version"], told["reached"]) == (version, True)
 
 
-async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it_refuses(fleet, monkeypatch):  # noqa: F811
+async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it_refuses(fleet, monkeypatch):
     await fleet.join()
     odd = (await fleet.join()).url.removeprefix("http://")
     router = await fleet.router()
@@ -211,7 +215,7 @@ async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it
     assert {(await complete(router, prompt="x" * SIZES[-1])).status for _ in range(2)} == {200}
 
     refused.pop()
-    await asyncio.to_thread(patchswarm.hold, router.url, judge.url, 1, timeout_s=20)
+    await asyncio.to_thread(patchswarm.hold, router.url, judge.url, 1, timeout_s=PATIENCE_S)
     assert (arrivals, await state()) == ([(False, None)], (False, 1))
 
 
@@ -220,7 +224,7 @@ async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(roo
     async with cluster_behind_nat(root) as cluster, router_of(cluster.head, STREAM) as router:
         await cluster.publish({"weights.txt": b"2"}, allow_incomplete=True)
         name = cluster.host.config.node.name or socket.gethostname()
-        hold = partial(asyncio.to_thread, patchswarm.hold, host=name, version=1, force=True, timeout_s=60)
+        hold = partial(asyncio.to_thread, patchswarm.hold, host=name, version=1, force=True, timeout_s=PATIENCE_S)
         async with (
             member_of(cluster.head, root, "other", listen=f"127.0.0.1:{free_port()}") as other,
             router_of(other, STREAM) as unentitled,
@@ -236,12 +240,12 @@ async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(roo
 
 
 @pytest.mark.extended
-async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):  # noqa: F811
+async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):
     judge, _ = [await fleet.join(**ADAPTERS) for _ in range(2)]
     router = await fleet.router("a")
     await router.using(2)
     await fleet.publish("a", 2)
-    await fleet.client.wait_fleet("a", 2, timeout_s=20)
+    await fleet.client.wait_fleet("a", 2, timeout_s=PATIENCE_S)
     held = await asyncio.to_thread(patchswarm.hold, router.url, judge.url, 1)
     await router.using(2, kept=1)
     assert {version for _, version in await answers(router, "a")} == {"2"}
@@ -251,11 +255,11 @@ async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):  # noq
 
 async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     def held(port, version):
-        host = test_workers.host(port, 9 - version)
+        host = reported.host(port, 9 - version)
         return replace(host, gateways=[replace(host.gateways[0], held_at=version)])
 
-    hosts = [held(1, 3), held(2, 8), test_workers.host(3), *(test_workers.host(port, 1) for port in range(4, 1003))]
-    status, selector = FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts), test_workers.selector()
+    hosts = [held(1, 3), held(2, 8), reported.host(3), *(reported.host(port, 1) for port in range(4, 1003))]
+    status, selector = FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts), reported.selector()
     assert {each.port for each in await selector.select(status)} <= set(range(3, 1003))
     known = holds.Holds("s", selector, None, None)
     known.note(status)
@@ -267,9 +271,9 @@ async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
 
 
 async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_back():
-    other, held = test_workers.host(1), test_workers.host(2)
+    other, held = reported.host(1), reported.host(2)
     held = replace(held, gateways=[replace(held.gateways[0], held_at=9, url="")])
-    known = holds.Holds("s", selector := test_workers.selector(), None, None)
+    known = holds.Holds("s", selector := reported.selector(), None, None)
 
     async def report(*hosts):
         await selector.select(status := FleetStatus(stream="s", epoch=1, latest=9, hosts=list(hosts)))
@@ -285,7 +289,7 @@ async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_
     assert await asyncio.wait_for(placing, 10) is None
 
 
-async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, monkeypatch):  # noqa: F811
+async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, monkeypatch):
     monkeypatch.setattr(holds, "RETURN_S", 0)
     gateway = await fleet.join(access=Access(token="t" * 32))
     await (router := await fleet.router()).using(1)

@@ -9,15 +9,17 @@ import pytest
 from daemon.conftest import Fleet
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.test_haproxy import complete
+from daemon.route.routers import (
+    complete,
+)
 from local_fleet import COMMAND, Node, clean_environment
+from support.timing import MS, PATIENCE_S, until
 from wanlab.nat import PRIVATE_HOST, PUBLIC_HOST, missing, nat
 
 from daemon.gateway import host
 
 pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=f"needs {missing()}"),
-    pytest.mark.real_start,  # the fork server lives in this machine's own namespace
     pytest.mark.extended,
 ]
 
@@ -29,7 +31,10 @@ def gateway_in(network, node, listen):
 
     async def serve():
         socket = node.home / "patchswarm.sock"
-        async with ContractVllm() as engine, host.gateway(socket, engine="vllm", engine_url=engine.url, listen=listen):
+        async with (
+            ContractVllm() as engine,
+            host.gateway(socket, engine="vllm", engine_url=engine.url, listen=listen, watch_s=500 * MS),
+        ):
             started.put_nowait(engine)
             await stop.wait()
 
@@ -57,10 +62,13 @@ async def gateways_that_stream(version):
 async def until_both_answer():
     seen = set()
     async with endpoint() as client:
-        while len(seen) < 2:
+
+        async def both_have_answered():
             if (answer := await complete(client)).status == 200:
                 seen.add(answer.headers["X-Patchswarm-Gateway"])
-            await asyncio.sleep(0.1)
+            return len(seen) == 2
+
+        await until(both_have_answered)
     return seen
 
 
@@ -76,7 +84,7 @@ def test_hosts_behind_nat_get_weights_and_requests_also_after_the_nat_forgets_th
             node.join(head.invite())
             node.start()
         with pytest.raises(TimeoutError):
-            net.public.run(asyncio.open_connection(PRIVATE_HOST, 7340), timeout_s=0.3)
+            net.public.run(asyncio.open_connection(PRIVATE_HOST, 7340), timeout_s=300 * MS)
         line = [*net.public.enter, COMMAND, "route", "--stream", "qwen", "--home", head.home]
         route = stack.enter_context(subprocess.Popen(line, env=clean_environment(), stderr=subprocess.PIPE))
         stack.callback(route.communicate)
@@ -87,7 +95,7 @@ def test_hosts_behind_nat_get_weights_and_requests_also_after_the_nat_forgets_th
 
         write_weights(root / "v1", 1)
         fleet.publish(root / "v1", "qwen")
-        head.client.wait_fleet("qwen", 1, hosts=2, timeout_s=60)
+        head.client.wait_fleet("qwen", 1, hosts=2, timeout_s=PATIENCE_S)
         tunnels = net.public.run(gateways_that_stream(1))
         assert [name.rpartition(".")[2] for name in tunnels] == ["tunnel"] * 2
 
@@ -95,5 +103,5 @@ def test_hosts_behind_nat_get_weights_and_requests_also_after_the_nat_forgets_th
         assert net.public.run(until_both_answer()) == tunnels
         write_weights(root / "v2", 2)
         fleet.publish(root / "v2", "qwen")
-        head.client.wait_fleet("qwen", 2, hosts=2, timeout_s=60)
+        head.client.wait_fleet("qwen", 2, hosts=2, timeout_s=PATIENCE_S)
         assert net.public.run(gateways_that_stream(2)) == tunnels

@@ -3,16 +3,20 @@
 import asyncio
 import contextlib
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.test_haproxy import complete, served_by
-from daemon.route.test_tunnels import fleet, gateway_of, restarted, serving, start_request  # noqa: F401
+from daemon.route.routers import (
+    complete,
+    served_by,
+)
+from daemon.route.tunneled import gateway_of, restarted, serving, start_request
 from daemon.single import member_of
-from security.test_copied_home import copy_of, said
-from support.timing import until
+from support.copied_home import copy_of, said
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -23,8 +27,6 @@ from patchswarm.daemon.route import outages
 from patchswarm.daemon.tunnel import acceptor, answers, dialer
 from patchswarm.daemon.tunnel.multiplexer import Tunnel
 from patchswarm.protocol.wire.reports import gateway_id
-
-pytestmark = pytest.mark.timeout(180)
 
 
 def tunnels_of(node):
@@ -60,7 +62,7 @@ def held(monkeypatch):
     return lambda: sum(len(each._held) for each in routers)
 
 
-async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):  # noqa: F811
+async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as first, gateway_of(first, fleet):
         await serving(fleet)
@@ -70,7 +72,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
             member_of(fleet.head, root, "second") as second,
             host.gateway(second.config.local.socket, engine="vllm", engine_url=engine.url),
         ):
-            await fleet.client.wait_fleet("qwen", 1, hosts=2, timeout_s=30)
+            await fleet.client.wait_fleet("qwen", 1, hosts=2, timeout_s=PATIENCE_S)
             with cut_off(first):
                 assert (await request).status == 200
                 assert len(engine.generated) == 1
@@ -95,7 +97,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("path", ["/pause", "/abort_requests", "/update_weights_from_disk"])
-async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):  # noqa: F811
+async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):
     waits, redial = [], outages.Outages.redial
     monkeypatch.setattr(outages.Outages, "redial", lambda self: waits.append(self) or redial(self))
     await fleet.head.publish("qwen", root / "v1", label="weight_v000002")
@@ -109,7 +111,7 @@ async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, pa
 
 
 @pytest.mark.extended
-async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):  # noqa: F811
+async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet), contextlib.AsyncExitStack() as stack:
         await serving(fleet)
@@ -128,15 +130,16 @@ async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, hel
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("path", ["direct", "tunnel"])
-async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):  # noqa: F811
+async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):
     """Behind the tunnel, it has deregistered before it freezes, so the router can no longer ask it."""
-    monkeypatch.setattr(outages, "_LOOK_S", 0.1)
+    monkeypatch.setattr(outages, "_LOOK_S", 100 * MS)
     thawed, arrived, probes = asyncio.Event(), asyncio.Event(), []
 
     async def is_frozen(*address):
         probes.append(address)
         try:
-            return await answers.is_frozen(*address)
+            # A stall of this process must not make the other gateway miss the shortened limit.
+            return await answers.is_frozen(*address) and address[1] == frozen.port
         finally:
             probes.remove(address)
 
@@ -172,15 +175,15 @@ async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkey
                 await until(lambda: len(fleet.head.node._routing._acceptor._ports) == 1)
             await until(lambda: not probes)  # one that has begun keeps the long limit
             assert not request.done()
-            monkeypatch.setattr(answers, "FROZEN_S", 1.0)  # any sooner, a stall of this process would pass for a freeze
+            monkeypatch.setattr(answers, "FROZEN_S", 1000 * MS)  # any sooner, a stall would pass for a freeze
             thawed.clear()
             assert (await request).json()["weight_version"] == "1"
 
 
 @pytest.mark.extended
-async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(renewal, "TURN_S", 0.05)
-    monkeypatch.setattr(copies, "BEAT_S", 0.2)
+async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, monkeypatch):
+    monkeypatch.setattr(renewal, "TURN_S", 50 * MS)
+    monkeypatch.setattr(copies, "BEAT_S", 200 * MS)
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet) as gateway:
         await serving(fleet)
@@ -193,7 +196,7 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
             copy_of(member, root / "copy", seeds=member.config.node.seeds).running() as copy,
             host.gateway(copy.config.local.socket, engine="vllm", engine_url=engine.url),
         ):
-            await until(lambda: "this one serves" in said(member) and "this one gets no weights" in said(copy), 60)
+            await until(lambda: "this one serves" in said(member) and "this one gets no weights" in said(copy))
             assert "stop this daemon, delete its home, and join again" in said(copy)
             await fleet.engine.allow(None)
             assert (await stream.read()).endswith(b"data: [DONE]\n\n")
@@ -204,21 +207,24 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
                 (listed,) = (each for each in (await fleet.client.fleet("qwen")).hosts if each.role == "rollout")
                 assert [(each.url, each.ready) for each in listed.gateways] == [(gateway.url, True)]
                 assert await served_by(endpoint) == name
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(100 * MS)
             assert list(tunnels_of(member).values()) == [tunnel]
 
             monkeypatch.setattr(copies, "GONE_S", 0.0)
             copy.driver.renewal.copies._gone_at_s = 0.0
             with cut_off(member):  # as if its machine had died
-                await until(lambda: "this one serves" in said(copy), 60)
+                await until(lambda: "this one serves" in said(copy))
                 monkeypatch.setattr(copies, "GONE_S", 60.0)
-                async with asyncio.timeout(60):
-                    while not engine.generated:
-                        await complete(endpoint)
-                        await asyncio.sleep(0.05)
+
+                async def reaches_the_copy():
+                    await complete(endpoint)
+                    return engine.generated
+
+                await until(reaches_the_copy)
 
 
-async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, root, monkeypatch):  # noqa: F811
+async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, root, monkeypatch):
+    monkeypatch.setattr(acceptor, "ANSWER_S", PATIENCE_S)
     await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
         await serving(fleet)
@@ -229,10 +235,17 @@ async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, ro
         assert not second.was_answered
         assert list(tunnels_of(member).values()) == [first]
 
-        monkeypatch.setattr(acceptor, "ANSWER_S", 0.2)
+        monkeypatch.setattr(acceptor, "ANSWER_S", 200 * MS)
         first._writer.transport.pause_reading()  # the NAT has forgotten it
         third = Tunnel(await dial(router), lambda _: None)
         running = asyncio.create_task(third.run())
         await until(lambda: third.was_answered)
         third.close("done")
         await running
+
+
+async def test_the_watch_of_a_second_haproxy_does_not_spin():
+    watch = outages.Outages()
+    for _ in range(2):
+        async with watch.watching(AsyncMock()):
+            assert not watch._noted.is_set(), "its loop would never yield, and the whole router would hang"

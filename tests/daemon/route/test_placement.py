@@ -1,142 +1,32 @@
 """Requests that only some hosts can serve, through `route` and HAProxy on a real fleet."""
 
 import asyncio
-import contextlib
 import gzip
 import json
-import uuid
-from types import SimpleNamespace
 from unittest import mock
 
-import aiohttp
 import pytest
-from aiohttp import web
-from daemon.gateway.drivers.contract_engine import write_weights
-from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.test_haproxy import complete
-from daemon.single import member_of
-from local_fleet import free_port
-from support.timing import until
+from daemon.route.routers import (
+    complete,
+)
+from daemon.route.storing_fleet import ADAPTERS, SIZES, answers, respond, until_unready
+from support.timing import MS, PATIENCE_S, until
 
-from daemon.gateway import host
+from daemon.route import storing_fleet
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.errors import EngineSettingsError
 from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.route import fan_out, forwarding, haproxy, main, placement
-from patchswarm.daemon.route.identity import identify
-from patchswarm.daemon.route.main import _serve_api, _Syncer
-from patchswarm.daemon.route.workers import WorkerSelector
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
-SIZES = (1, 200_000, 1_500_000)
-"""For the endpoint's buffer, for the retry buffer, and for neither."""
-ADAPTERS = {"stream": "", "adapters": {"a": "a", "b": "b"}}
-
-
-class StoringEngine(ContractVllm):
-    """Names its port in each answer. tests/engines/test_stored_state.py checks the real engines' rules for IDs."""
-
-    def routes(self, app):
-        self.stored, self.lookups, self.refused = set(), 0, set()
-        for path in ("/v1/responses/{id}", "/v1/responses/{id}/cancel", "/open_session", "/close_session", "/generate"):
-            app.router.add_route("*", path, self.respond)
-        app._client_max_size = 2 * max(SIZES)
-        super().routes(app)
-
-    def cached(self, result, *more):
-        return self.respond if result == "output" else super().cached(result, *more)
-
-    async def respond(self, request):
-        body = json.loads(await request.content.read() or "{}")
-        self.lookups += request.method == "GET"
-        needed = request.match_info.get("id") or body.get("previous_response_id")
-        needed = body["session_id"] if "close" in request.path else body.get("session_params", {}).get("id", needed)
-        if needed and needed not in self.stored:
-            return self._error("not found", 404)
-        self.stored.add(name := body.get("request_id") or body.get("session_id") or f"resp_{uuid.uuid4().hex}")
-        answer = {"id": name, "host": self.port, "size": len(body.get("input", ""))}
-        if not body.get("stream"):
-            return web.json_response(answer)
-        response = await self.sse(request)
-        async for _ in self.tokens(name, 2):
-            await self.event(response, answer)
-        return response
-
-    async def load_lora_adapter(self, request):
-        if (await request.json())["lora_name"] in self.refused:
-            return self._error("the rank is too large")
-        return await super().load_lora_adapter(request)
-
-
-@contextlib.asynccontextmanager
-async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
-    """Yield a client, whose `using` waits for a number of servers. Other nodes are reached through tunnels."""
-    config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()))
-    async with contextlib.AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        if printed_in:
-            socket = printed_in / "admin.sock"
-            proxy = haproxy.Haproxy(socket, None, await enter(haproxy._process(socket, config.render(socket))))
-            await proxy.wait_until_started()
-        else:
-            proxy = await enter(haproxy.run_haproxy(config))
-        me = head.identity.node_id.hex()
-        selector = WorkerSelector(me, lambda _: False, max_lag=max_lag, require_tls=False, identify=identify)
-        syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), stream, selector, config)
-        task = asyncio.create_task(syncer.run(proxy, await enter(_serve_api(syncer.api, syncer.extend))))
-        stack.push_async_callback(asyncio.wait, [task])
-        stack.callback(task.cancel)
-        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
-
-        async def using(count, *, kept=0):
-            await until(lambda: sum(each.is_kept for each in selector.gateways) == kept)
-            await syncer.sync()
-            await until(lambda: len(proxy.up_ids) == count)
-
-        router.using, router.haproxy, router.selector = using, proxy, selector
-        yield router
-
-
-@pytest.fixture
-async def fleet(head, root):
-    async with contextlib.AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-
-        async def publish(stream, version):
-            write_weights(root / f"{stream}{version}", version)
-            await head.publish(stream, root / f"{stream}{version}")
-
-        async def join(*, tunneled=False, **settings):
-            node, engine = await enter(member_of(head, root)) if tunneled else head, await enter(StoringEngine())
-            settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 0.5} | settings
-            gateway = await enter(host.gateway(node.config.local.socket, **settings))
-            gateway.engine = engine
-            return gateway
-
-        for stream in "qwen", "a", "b":
-            await publish(stream, 1)
-        yield SimpleNamespace(
-            publish=publish,
-            join=join,
-            router=lambda *args, **options: enter(router_of(head, *args, **options)),
-            client=await enter(AsyncClient(head.config.local.socket)),
-        )
+fleet = storing_fleet.fleet
 
 
 def hold_back(gateway, monkeypatch):
     """Keep a gateway on its versions, as a slow link would."""
     monkeypatch.setattr(gateway.updater.state, "may_update", lambda *_: False)
-
-
-async def respond(client, previous=None, size=1, headers=None, **fields):
-    body = {"model": "model", "input": "x" * size, "previous_response_id": previous and previous["id"], **fields}
-    answer = await client.ask("/v1/responses", body, headers=headers)
-    assert answer.status == 200, answer.body
-    result = answer.events()[-1] if fields.get("stream") else answer.json()
-    assert result["size"] == size
-    return result
 
 
 async def test_every_router_takes_a_follow_up_to_the_host_that_has_the_response(fleet, root):
@@ -205,21 +95,10 @@ async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host
     await router.using(1)
     followed = await respond(router, began)
     assert (followed["host"], followed["weight_version"]) == (lagging.engine.port, "1")
-    monkeypatch.setattr(placement, "RETURN_S", 0.1)
+    monkeypatch.setattr(placement, "RETURN_S", 100 * MS)
     await lagging.stop()
     gone = await router.ask("/v1/responses", {"previous_response_id": began["id"]})
     assert (gone.status, gone.json()["error"]["type"]) == (404, "HostGone")
-
-
-async def answers(router, adapter, sizes=(1,) * 8):
-    """Return the gateways and versions that answer."""
-    found = [await complete(router, model=adapter, prompt="x" * size) for size in sizes]
-    assert [each.body for each in found if each.status != 200] == []
-    return {(f"http://{each.headers['X-Patchswarm-Gateway']}", each.json()["weight_version"]) for each in found}
-
-
-async def until_unready(gateway, stream):
-    await gateway.until(lambda status: any(each.stream == stream and each.reasons for each in status.streams))
 
 
 @pytest.mark.extended_after(1)
@@ -234,7 +113,7 @@ async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_serve
     await fleet.publish("b", 2)
     for each in hosts:
         await until_unready(each, "a")
-    await fleet.client.wait_fleet("b", 2, timeout_s=20)
+    await fleet.client.wait_fleet("b", 2, timeout_s=PATIENCE_S)
     await router.using(2, kept=2 * (routed == "a"))
     assert await answers(router, "b") == {(each.url, "2") for each in hosts}
     for size in SIZES:
@@ -302,7 +181,7 @@ async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, mon
     busy, idle = [await fleet.join(wait_on_update_calls=True) for _ in range(2)]
     await (router := await fleet.router()).using(2)
     monkeypatch.setattr(fan_out, "UNLISTED_S", 0)
-    monkeypatch.setattr(main, "_RECHECK_S", 60)
+    monkeypatch.setattr(main, "_RECHECK_S", PATIENCE_S)
     monkeypatch.setattr(AsyncClient, "fleet", mock.AsyncMock(side_effect=UnavailableError("the daemon is down")))
     await router.using(2)  # a sync that was under way has ended by now
     for each in router.selector.gateways:
@@ -327,7 +206,7 @@ async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     refused = await complete(router, model="later")
     assert (refused.status, b"stream later: no weights confirmed yet" in refused.body) == (503, True)
     await fleet.publish("later", 1)
-    await fleet.client.wait_fleet("later", 1, hosts=1, timeout_s=20)
+    await fleet.client.wait_fleet("later", 1, hosts=1, timeout_s=PATIENCE_S)
     assert {version for _, version in await answers(router, "later")} == {"1"}
 
 

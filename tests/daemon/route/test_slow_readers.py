@@ -9,19 +9,21 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from daemon.route.test_tunnels import fleet, gateway_of, serving  # noqa: F401
-from daemon.serve.test_command import publish
+from daemon.route.routers import (
+    route_command,
+)
+from daemon.route.tunneled import gateway_of, serving
+from daemon.serve.hosts import invite, publish
 from daemon.single import Single, member_of
-from local_fleet import COMMAND, clean_environment, free_port
+from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.certificates import write_certificate
 from support.serving import Serve
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.gateway.admission import PARTIAL_S
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.route import main as route_main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
@@ -36,10 +38,10 @@ class Reader:
 
     def __init__(self, url, size_bytes, ca_file=None, connection="keep-alive"):
         self._port, self._connection = int(url.rpartition(":")[2]), connection
-        self._model, self._body = "m" * size_bytes, b""
+        self._model, self._body = "m" * size_bytes, bytearray()
         self.socket = socket.socket()
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16384)
-        self.socket.settimeout(60)
+        self.socket.settimeout(PATIENCE_S)
         if ca_file:
             context = ssl.create_default_context(cafile=ca_file)
             self.socket = context.wrap_socket(self.socket, server_hostname="localhost")
@@ -92,7 +94,7 @@ def waits(monkeypatch):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("connection", ["keep-alive", "close"])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
-async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, root, waits, has_tls, connection):  # noqa: F811
+async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, root, waits, has_tls, connection):
     certificate, key = write_certificate(root / "gateway") if has_tls else (None, None)
     async with gateway_of(
         fleet.head, fleet, access=Access(tls=key and server_tls(certificate, key)), grace_s=600
@@ -106,7 +108,7 @@ async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, roo
             await until(stopping.done)  # although the client keeps its connection
 
 
-async def test_a_tls_connection_that_the_gateway_has_closed_keeps_its_tail(fleet, root, waits, monkeypatch):  # noqa: F811
+async def test_a_tls_connection_that_the_gateway_has_closed_keeps_its_tail(fleet, root, waits, monkeypatch):
     monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 1e-9)
     monkeypatch.setattr(delivery, "_sending", lambda _ports: set())  # as when a fast client empties the kernel's queue
     certificate, key = write_certificate(root / "gateway")
@@ -119,7 +121,7 @@ async def test_a_tls_connection_that_the_gateway_has_closed_keeps_its_tail(fleet
             await until(stopping.done)
 
 
-async def test_a_client_that_never_reads_holds_a_gateway_only_for_its_grace_period(fleet):  # noqa: F811
+async def test_a_client_that_never_reads_holds_a_gateway_only_for_its_grace_period(fleet):
     async with gateway_of(fleet.head, fleet, grace_s=0.1) as gateway:
         await gateway.at(1)
         async with Reader(gateway.url, 150_000):
@@ -127,20 +129,23 @@ async def test_a_client_that_never_reads_holds_a_gateway_only_for_its_grace_peri
 
 
 @pytest.mark.parametrize("reads", [True, False])
-async def test_a_router_waits_for_the_last_byte_until_its_grace_period_ends(fleet, waits, monkeypatch, reads):  # noqa: F811
-    monkeypatch.setattr(route_main, "_END_S", 0.1)
+async def test_a_router_waits_for_the_last_byte_until_its_grace_period_ends(fleet, waits, monkeypatch, reads):
+    monkeypatch.setattr(route_main, "_END_S", 100 * MS)
     config = RouterConfig(listen=("127.0.0.1", free_port()), grace_s=600 if reads else 0.1)
     async with gateway_of(fleet.head, fleet) as gateway, run_haproxy(config) as haproxy:
         await gateway.at(1)
         await haproxy.sync([Worker("", "127.0.0.1", "127.0.0.1", int(gateway.url.rpartition(":")[2]), tls=False)])
         async with Reader(f":{config.listen[1]}", 150_000) as client:
-            while await haproxy.running_requests():  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+
+            async def is_idle():
+                return not await haproxy.running_requests()
+
+            await until(is_idle)
             stopping = asyncio.create_task(route_main._drain(haproxy, None, asyncio.Future(), config))
             if reads:
                 assert await waits(stopping)
                 await client.finish()
-            await asyncio.wait_for(stopping, 20)
+            await asyncio.wait_for(stopping, PATIENCE_S)
 
 
 def narrow_port(head):
@@ -151,7 +156,7 @@ def narrow_port(head):
 
 
 @contextlib.asynccontextmanager
-async def tunneled(fleet, root):  # noqa: F811
+async def tunneled(fleet, root):
     await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet) as gateway:
         await serving(fleet)
@@ -160,7 +165,7 @@ async def tunneled(fleet, root):  # noqa: F811
 
 
 @pytest.mark.extended
-async def test_a_routers_daemon_delivers_the_tail_from_a_host_that_has_gone_before_it_stops(fleet, root):  # noqa: F811
+async def test_a_routers_daemon_delivers_the_tail_from_a_host_that_has_gone_before_it_stops(fleet, root):
     async with tunneled(fleet, root) as path:
         async with Reader(path.url, 200_000, connection="close") as client:
             await path.gateway.stop()
@@ -175,7 +180,7 @@ async def test_a_routers_daemon_delivers_the_tail_from_a_host_that_has_gone_befo
 
 
 @pytest.mark.extended
-async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that_has_stopped(fleet, root):  # noqa: F811
+async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that_has_stopped(fleet, root):
     async with (
         tunneled(fleet, root) as path,
         AsyncClient(path.member.config.local.socket) as daemon,
@@ -187,10 +192,10 @@ async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that
         assert (await daemon.node()).draining_gateways == 1
         waiting = asyncio.create_task(until_tunneled(daemon))
         await client.finish()
-        await asyncio.wait_for(asyncio.gather(stopping, waiting), 20)
+        await asyncio.wait_for(asyncio.gather(stopping, waiting), PATIENCE_S)
 
 
-async def test_a_daemons_own_gateway_and_its_tunnels_share_one_grace_period(fleet, root, monkeypatch):  # noqa: F811
+async def test_a_daemons_own_gateway_and_its_tunnels_share_one_grace_period(fleet, root, monkeypatch):
     async with member_of(fleet.head, root) as first:
         section = msgspec.structs.replace(
             first.config.gateway,
@@ -213,25 +218,17 @@ async def test_a_daemons_own_gateway_and_its_tunnels_share_one_grace_period(flee
 async def commands(head, root):
     """Run `route` on the head, and `serve` with a daemon of its own and an address that only a tunnel reaches."""
     await publish(head, root, 1)
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
-    listen, common = f"127.0.0.1:{free_port()}", ("--stream", "qwen", "--grace", "100")
-    arguments = [*common, "--home", root / "host", "--site", "b", "--listen", "", "--gateway-advertise", "127.0.0.2"]
-    arguments += ["--engine", "vllm", "--engine-env", stand_in_engine.install(root / "env")]
-    route = await asyncio.create_subprocess_exec(
-        COMMAND, "route", *common, "--listen", listen, "--home", head.home.root
-    )
-    try:
-        async with (
-            Serve(root, arguments, clean_environment() | {"PATCHSWARM_JOIN_TOKEN": token}) as serve,
-            AsyncClient(head.config.local.socket) as daemon,
-        ):
-            await serve.until(lambda: head.node._routing._acceptor._ports)
-            await daemon.wait_fleet("qwen", 1, hosts=1, timeout_s=120)
-            yield serve, route, listen, narrow_port(head)
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            route.kill()
-        await route.wait()
+    arguments = ["--stream", "qwen", "--grace", "100", "--home", root / "host", "--site", "b", "--listen", ""]
+    arguments += ["--gateway-advertise", "127.0.0.2"]
+    arguments += ["--engine", "vllm", "--engine-env", stand_in_engine.install(root / "env", forked=True)]
+    async with (
+        route_command(head, "--grace", "100") as (route, url),
+        Serve(root, arguments, clean_environment() | {"PATCHSWARM_JOIN_TOKEN": invite(head)}) as serve,
+        AsyncClient(head.config.local.socket) as daemon,
+    ):
+        await serve.until(lambda: head.node._routing._acceptor._ports)
+        await daemon.wait_fleet("qwen", 1, hosts=1, timeout_s=PATIENCE_S)
+        yield serve, route, url, narrow_port(head)
 
 
 @pytest.mark.extended
@@ -242,7 +239,7 @@ async def test_a_response_is_whole_after_sigterm_to_serve_and_route(head, root):
         route.terminate()
         while tunnel._by_number:  # read only as much as the host needs to send its last byte
             await client.read(32768)
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(2 * MS)
         assert await serve.ended() == 0
         await client.finish()
         assert await route.wait() == 0

@@ -5,93 +5,32 @@ import contextlib
 import datetime as dt
 import resource
 import ssl
-from types import SimpleNamespace
 
 import aiohttp
-import msgspec
 import pytest
-from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.nodes import UTC_NOW
-from daemon.route.test_haproxy import TOKEN, complete, served_by
-from daemon.single import Single, head_of, member_of
-from local_fleet import COMMAND, free_port
+from daemon.route.routers import (
+    TOKEN,
+    complete,
+    route_command,
+    served_by,
+    succeeds,
+)
+from daemon.route.tunneled import NO_RECORD, gateway_of, restarted, serving, start_request
+from daemon.single import member_of
+from local_fleet import free_port
 from support.certificates import write_certificate
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
-from patchswarm.daemon.compat.route import keep_synced
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route import outages
-from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
-from patchswarm.daemon.route.identity import identify
-from patchswarm.daemon.route.main import _serve_api, _Syncer
-from patchswarm.daemon.route.workers import WorkerSelector
-from patchswarm.daemon.service import routing
 from patchswarm.protocol.wire.messages import ObjectKind
-
-
-@pytest.fixture
-async def fleet(root, monkeypatch):
-    """A head with version 1. Its routers refuse other nodes' loopback addresses, as on a real network."""
-    monkeypatch.setattr(routing, "_POLL_S", 0.05)
-    monkeypatch.setattr("patchswarm.daemon.route.main.SYNC_S", 0.1)
-    async with contextlib.AsyncExitStack() as stack:
-        head = await stack.enter_async_context(head_of(root))
-        write_weights(root / "v1", 1)
-        await head.publish("qwen", root / "v1")
-        session = await stack.enter_async_context(aiohttp.ClientSession())
-
-        async def router(node=head, *, allows=lambda _: False, ca_file=None, has_api=False):
-            config = RouterConfig(listen=("127.0.0.1", free_port()), ca_file=ca_file)
-            client = await stack.enter_async_context(AsyncClient(node.config.local.socket))
-            haproxy = await stack.enter_async_context(run_haproxy(config))
-            selector = WorkerSelector(
-                node.identity.node_id.hex(), allows, max_lag=1, require_tls=bool(ca_file), identify=identify
-            )
-            if has_api:
-                syncer = _Syncer(client, "qwen", selector, config)
-                task = asyncio.create_task(syncer.run(haproxy, await stack.enter_async_context(_serve_api(syncer.api))))
-            else:
-                task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
-            stack.push_async_callback(asyncio.wait, [task])
-            stack.callback(task.cancel)
-            await until(lambda: head.driver.swarm.gossip.nodes.get(node.identity.node_id, NO_RECORD).routing)
-            return host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None)
-
-        client = await stack.enter_async_context(AsyncClient(head.config.local.socket))
-        engine = await stack.enter_async_context(ContractVllm())
-        yield SimpleNamespace(head=head, client=client, router=router, engine=engine, session=session)
-
-
-NO_RECORD = SimpleNamespace(routing=())
-
-
-def gateway_of(node, fleet, **settings):
-    return host.gateway(node.config.local.socket, engine="vllm", engine_url=fleet.engine.url, **settings)
-
-
-@contextlib.asynccontextmanager
-async def restarted(node, **settings):
-    await node.stop()
-    config = msgspec.structs.replace(node.config, node=msgspec.structs.replace(node.config.node, **settings))
-    async with Single(node.home, config).running() as again:
-        yield again
-
-
-async def serving(fleet):
-    await fleet.client.wait_fleet("qwen", 1, hosts=1, timeout_s=30)
-
-
-async def start_request(fleet, endpoint):
-    await fleet.engine.allow(0)
-    request = asyncio.create_task(complete(endpoint))
-    await fleet.engine.until(lambda: fleet.engine.running)
-    return request
 
 
 async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier_opens(fleet, root):
@@ -121,7 +60,7 @@ async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_t
         second = await fleet.router(other)
         async with AsyncClient(member.config.local.socket) as client:  # which has no router, and so waits for both
             await until(lambda: member.driver.swarm.gossip.nodes.get(other.identity.node_id, NO_RECORD).routing)
-            await client.wait_fleet("qwen", 1, hosts=1, timeout_s=30)
+            await client.wait_fleet("qwen", 1, hosts=1, timeout_s=PATIENCE_S)
         assert await served_by(first) == await served_by(second)
         await until(lambda: member.driver.renewal.ends_at > (UTC_NOW + dt.timedelta(days=89)).timestamp())
         tunnels, node = fleet.head.node._routing._acceptor.tunnels, member.identity.node_id
@@ -130,9 +69,7 @@ async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_t
         await until(lambda: tunnels.get(node, old) is not old)
         shown = tunnels[node]._writer.get_extra_info("ssl_object").getpeercert()["notAfter"]
         assert ssl.cert_time_to_seconds(shown) == member.driver.renewal.ends_at
-        async with asyncio.timeout(30):
-            while (await complete(first)).status != 200:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until(lambda: succeeds(complete(first)))
 
 
 async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(fleet, root, tinyproxy):
@@ -173,9 +110,11 @@ async def test_a_private_address_at_which_another_server_answers_gets_no_request
         gateway_of(member, fleet, access=Access(advertise=stranger.url)),
     ):
         await serving(fleet)
-        async with asyncio.timeout(30):  # the tunnel opens a moment after the gateway has registered
-            while not (await served_by(endpoint)).endswith(".tunnel"):
-                pass
+
+        async def is_tunneled():
+            return (await served_by(endpoint)).endswith(".tunnel")
+
+        await until(is_tunneled)  # the tunnel opens a moment after the gateway has registered
         assert [(await served_by(endpoint))[-7:] for _ in range(4)] == [".tunnel"] * 4
 
 
@@ -280,60 +219,52 @@ async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet
 
 @pytest.mark.real_start
 async def test_the_command_serves_beyond_a_soft_file_limit_and_finishes_its_requests_after_sigterm(fleet, root):
-    port, hard = free_port(), resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", fleet.head.home.root)
-    route = await asyncio.create_subprocess_exec("prlimit", f"--nofile=64:{hard}", COMMAND, *line)
-    endpoint = host.Gateway(f"http://127.0.0.1:{port}", fleet.session, None)
-    try:
-        async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
-            await until(lambda: fleet.head.node._routing._routers, 60)
-            await serving(fleet)
-            assert (await endpoint.ask("/workers", method="GET")).json()["workers"][0]["gateways"] == 1
-            await fleet.engine.allow(0)
-            prompts = ["long " * 40_000, *["hi"] * 70]
-            requests = [asyncio.create_task(complete(endpoint, prompt=each)) for each in prompts]
-            await fleet.engine.until(lambda: len(fleet.engine.running) == len(prompts))
-            route.terminate()
-            with pytest.raises(aiohttp.ClientConnectionError):  # noqa: PT012
-                while True:
-                    async with fleet.session.get(f"{endpoint.url}/health", headers={"Connection": "close"}):
-                        await asyncio.sleep(0.02)
-            await fleet.engine.allow(None)
-            assert {each.status for each in await asyncio.gather(*requests)} == {200}
-            assert await route.wait() == 0
-            assert not fleet.head.node._routing._routers
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            route.kill()
-        await route.wait()
+    limited = "prlimit", f"--nofile=64:{resource.getrlimit(resource.RLIMIT_NOFILE)[1]}"
+    async with (
+        route_command(fleet.head, prefix=limited) as (route, url),
+        member_of(fleet.head, root) as member,
+        gateway_of(member, fleet),
+    ):
+        endpoint = host.Gateway(url, fleet.session, None)
+        await until(lambda: fleet.head.node._routing._routers)
+        await serving(fleet)
+        assert (await endpoint.ask("/workers", method="GET")).json()["workers"][0]["gateways"] == 1
+        await fleet.engine.allow(0)
+        prompts = ["long " * 40_000, *["hi"] * 70]
+        requests = [asyncio.create_task(complete(endpoint, prompt=each)) for each in prompts]
+        await fleet.engine.until(lambda: len(fleet.engine.running) == len(prompts))
+        route.terminate()
+
+        async def check_health():
+            await endpoint.ask("/health", headers={"Connection": "close"})
+
+        with pytest.raises(aiohttp.ClientConnectionError):
+            await until(check_health)
+        await fleet.engine.allow(None)
+        assert {each.status for each in await asyncio.gather(*requests)} == {200}
+        assert await route.wait() == 0
+        assert not fleet.head.node._routing._routers
 
 
 async def test_after_the_grace_period_the_routers_own_requests_end_with_errors(fleet, root):
-    port = free_port()
-    line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", fleet.head.home.root)
-    route = await asyncio.create_subprocess_exec(COMMAND, *line, "--grace", "0")
-    endpoint, token = host.Gateway(f"http://127.0.0.1:{port}", fleet.session, None), {"X-Api-Key": TOKEN}
-    try:
-        async with (
-            member_of(fleet.head, root) as member,
-            gateway_of(member, fleet, access=Access(token=TOKEN, advertise="127.0.0.2")) as gateway,
-        ):
-            await until(lambda: fleet.head.node._routing._routers, 60)
-            await serving(fleet)
-            await fleet.engine.allow(1)
-            body = {"model": "model", "prompt": "hi", "max_tokens": 5, "stream": True}
-            async with fleet.session.post(f"{endpoint.url}/v1/completions", json=body, headers=token) as stream:
-                await stream.content.readline()
-                plain, direct = (asyncio.create_task(complete(each, token)) for each in (endpoint, gateway))
-                await fleet.engine.until(lambda: len(fleet.engine.running) == 3)
-                route.terminate()
-                assert b"the router stopped before this request had finished" in await stream.read()
-            assert (await plain).status == 503
-            assert await route.wait() == 0
-            await fleet.engine.until(lambda: len(fleet.engine.running) == 1)
-            await fleet.engine.allow(None)
-            assert (await direct).status == 200
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            route.kill()
-        await route.wait()
+    async with (
+        route_command(fleet.head, "--grace", "0") as (route, url),
+        member_of(fleet.head, root) as member,
+        gateway_of(member, fleet, access=Access(token=TOKEN, advertise="127.0.0.2")) as gateway,
+    ):
+        endpoint, token = host.Gateway(url, fleet.session, None), {"X-Api-Key": TOKEN}
+        await until(lambda: fleet.head.node._routing._routers)
+        await serving(fleet)
+        await fleet.engine.allow(1)
+        body = {"model": "model", "prompt": "hi", "max_tokens": 5, "stream": True}
+        async with fleet.session.post(f"{endpoint.url}/v1/completions", json=body, headers=token) as stream:
+            await stream.content.readline()
+            plain, direct = (asyncio.create_task(complete(each, token)) for each in (endpoint, gateway))
+            await fleet.engine.until(lambda: len(fleet.engine.running) == 3)
+            route.terminate()
+            assert b"the router stopped before this request had finished" in await stream.read()
+        assert (await plain).status == 503
+        assert await route.wait() == 0
+        await fleet.engine.until(lambda: len(fleet.engine.running) == 1)
+        await fleet.engine.allow(None)
+        assert (await direct).status == 200

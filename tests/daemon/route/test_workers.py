@@ -2,22 +2,13 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from daemon.route.reported import host, selector
 from msgspec.structs import replace
 
-from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Tunnels
+from patchswarm.daemon.client.fleet import FleetStatus, Tunnels
 from patchswarm.daemon.route import workers
 from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.protocol.wire.reports import gateway_id
-
-
-def host(port, lag=0, *, ready=True, url="", source="report"):
-    gateway = FleetGateway(url=url or f"http://127.0.0.1:{port}", ready=ready, serving=9 - lag, lag=lag)
-    fields = {"name": "", "site": "", "role": "rollout", "online": True, "last_contact_s": 0}
-    return FleetHost(node=str(port), source=source, gateways=[gateway] if source == "report" else [], **fields)
-
-
-def selector(*, allowed=True, require_tls=False):
-    return WorkerSelector("1", lambda _: allowed, max_lag=1, require_tls=require_tls)
 
 
 async def ports(chooser, *hosts):

@@ -1,17 +1,20 @@
 """`serve --base REPO` with a Hub that is silent, or that stalls in a download."""
 
 import asyncio
-import json
 import sys
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from daemon.serve.hosts import (
+    invite,
+    publish,
+)
 from local_fleet import clean_environment
 from support import stand_in_engine
 from support.serving import Serve
+from support.timing import MS
 
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.serve.base import Repository
 from patchswarm.daemon.serve.processes import Processes
 
@@ -20,7 +23,7 @@ COMMIT, PIECE = "a" * 40, 12 << 20
 
 
 class Hub:
-    """Has one file of four pieces. It sends `pieces` of them, a second apart, or never answers if that is None."""
+    """Has one file of four pieces. It sends `pieces` of them, with pauses, or never answers if that is None."""
 
     pieces = None
 
@@ -41,7 +44,7 @@ class Hub:
         if request.method == "GET":
             for _ in range(self.pieces):
                 await response.write(bytes(PIECE))
-                await asyncio.sleep(1)
+                await asyncio.sleep(100 * MS)
             if self.pieces < 4:
                 await asyncio.Event().wait()
         return response
@@ -61,7 +64,7 @@ async def hub(root, monkeypatch):
 @pytest.mark.extended
 async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_stands_in(hub, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.serve.keeper.adopt_orphans", lambda: None)
-    repository, processes = Repository("lab/model", "", sys.executable, stall_s=3), Processes()
+    repository, processes = Repository("lab/model", "", sys.executable, stall_s=3000 * MS), Processes()
     assert await repository.download(processes) is None
     hub.pieces = 1
     assert await repository.download(processes) is None
@@ -74,12 +77,16 @@ async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_sta
 
 @pytest.mark.extended
 async def test_a_silent_hub_sends_a_new_host_to_its_peers_and_is_not_asked_by_one_with_a_version(head, root, hub):
-    (root / "step").mkdir()
-    (root / "step/weights.txt").write_text("1")
-    (root / "step/config.json").write_text(json.dumps({}))
-    await head.publish("qwen", root / "step")
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
-    arguments = ["--stream", "qwen", "--engine-env", stand_in_engine.install(root / "env"), "--home", root / "host"]
+    await publish(head, root, 1)
+    token = invite(head)
+    arguments = [
+        "--stream",
+        "qwen",
+        "--engine-env",
+        stand_in_engine.install(root / "env", forked=True),
+        "--home",
+        root / "host",
+    ]
     arguments += ["--engine", "vllm", "--join", token, "--site", "b", "--listen", "", "--base", "lab/model"]
     for is_new in (True, False):
         hub.asked.clear()

@@ -2,7 +2,6 @@
 
 import asyncio
 import importlib.util
-import json
 import os
 import shutil
 import signal
@@ -13,6 +12,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
+from daemon.serve.hosts import (
+    REQUEST,
+    events,
+    generated,
+    invite,
+    publish,
+)
 from local_fleet import Node, clean_environment
 from support import stand_in_engine
 from support.homes import make_head
@@ -22,37 +28,21 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.serve import main as serve_main
 from patchswarm.daemon.telemetry import logs
 from patchswarm.storage.files import Files
 
-REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
-
-
-async def publish(head, root, number, config=None, **options):
-    folder = root / f"step-{number}"
-    folder.mkdir()
-    (folder / "weights.txt").write_text(str(number))
-    (folder / "config.json").write_text(json.dumps(config or {"rope_theta": 1}))
-    await head.publish("qwen", folder, **options)
-    return folder
-
-
-def events(serve, name):
-    return [event for event in map(json.loads, serve.output.splitlines()) if name in event]
-
-
-async def generated(serve):
-    """Return an answer's label, and the weights that really made it."""
-    status, answer = await serve.ask("/v1/completions", REQUEST)
-    assert status == 200, answer
-    return int(answer["weight_version"]), int(answer["choices"][0]["text"])
-
 
 @pytest.fixture
 def common(root):
-    return ("--stream", "qwen", "--engine-env", stand_in_engine.install(root / "env"), "--home", root / "host")
+    return (
+        "--stream",
+        "qwen",
+        "--engine-env",
+        stand_in_engine.install(root / "env", forked=True),
+        "--home",
+        root / "host",
+    )
 
 
 @pytest.fixture
@@ -72,7 +62,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
     base = "lab/model@tuned" if importlib.util.find_spec("huggingface_hub") else repository / "snapshots" / commit
     hold = root / "hold"
     environment = clean_environment() | {
-        "PATCHSWARM_JOIN_TOKEN": enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1),
+        "PATCHSWARM_JOIN_TOKEN": invite(head),
         "NOTIFY_SOCKET": str(root / "notify"),
         "WATCHDOG_USEC": "3000000",
         "HF_HUB_CACHE": str(root / "hub"),
@@ -103,8 +93,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
 
             hold.touch()
             running = asyncio.ensure_future(generated(serve))
-            while not (await serve.ask("/patchswarm/status"))[1]["active_requests"]:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+            await serve.answering("/patchswarm/status", lambda _, status: status["active_requests"])
             everything = descendants(serve.process.pid)
             serve.process.terminate()
             await serve.until(lambda: "gateway stopping" in serve.log)
@@ -238,7 +227,7 @@ async def test_a_new_home_on_disk_rebuilds_on_demand_if_the_engine_has_the_plugi
     monkeypatch.setattr(Files, "is_in_memory", lambda *_: in_memory)
     (root / "env/bin/python3").write_text(f'#!/bin/sh\nexec {sys.executable} {"" if plugin else "-I -S"} "$@"\n')
     (root / "env/bin/python3").chmod(0o755)
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
+    token = invite(head)
     line = ["serve", *map(str, common), "--join", token, "--site", "b", "--listen", "", "--engine", "vllm"]
     line += ["--gateway-listen", "127.0.0.1:0"]
     other = "each_step" if chosen[0] == "on_demand" else "on_demand"
@@ -272,7 +261,7 @@ async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stre
 
 async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
     other = make_head(root / "other")
-    foreign = enrollment.invite(other.home, other.identity, other.config, ttl_s=600, uses=1)
+    foreign = invite(other)
     for more, code, said in [
         ([], Exit.HOME, "has not joined"),
         (["--join", foreign], Exit.USAGE, "--site"),
@@ -302,7 +291,7 @@ async def test_a_base_that_the_hub_does_not_have_is_an_error(root, common):
 
 @pytest.mark.extended
 async def test_leave_ends_the_command(head, root, common):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
+    token = invite(head)
     arguments = [*common, "--engine", "vllm", "--join", token, "--site", "b", "--listen", ""]
     async with Serve(root, arguments, clean_environment()) as serve:
         await serve.until(lambda: "waiting for the first version" in serve.log)

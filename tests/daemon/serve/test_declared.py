@@ -3,15 +3,18 @@
 import json
 
 import pytest
+from daemon.serve.hosts import (
+    REQUEST,
+    cluster_of,
+    events,
+    generated,
+)
 from support import stand_in_engine
 
 from patchswarm import Declaration, EngineSettings
 from patchswarm.daemon.client.actual_settings import ActualSettings
 from patchswarm.daemon.serve.declared import DeclaredStarts
 from patchswarm.daemon.serve.engine_command import EngineCommand
-
-from .test_command import REQUEST, events
-from .test_versions import cluster_of, generated
 
 PROCESSED = {"logprobs_mode": "processed_logprobs"}
 

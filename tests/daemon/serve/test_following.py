@@ -1,14 +1,15 @@
 """Which streams a host under `serve` fetches, and in which barriers it counts. The daemons are real."""
 
 import pytest
+from daemon.serve.hosts import (
+    generated,
+    invite,
+)
 from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.serving import Serve
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.pki import enrollment
-
-from .test_command import generated
 
 
 async def publish(head, root, number, *streams):
@@ -25,8 +26,8 @@ def stored(home):
 
 @pytest.fixture
 def serve(head, root):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=8)
-    engines = stand_in_engine.install(root / "env")
+    token = invite(head, 8)
+    engines = stand_in_engine.install(root / "env", forked=True)
 
     def start(home, stream, *more):
         line = ["--stream", stream, "--engine", "vllm", "--engine-env", engines, "--home", root / home]
@@ -46,8 +47,8 @@ async def test_a_new_host_fetches_what_it_serves_and_counts_only_there(head, roo
     ):
         for stream, host in ("qwen", one), ("llama", two):
             await host.serving(1)
-            for until in "serving", "committed":
-                assert (await client.wait_fleet(stream, hosts="90%", until=until)).total == 1
+            for stage in "serving", "committed":
+                assert (await client.wait_fleet(stream, hosts="90%", until=stage)).total == 1
             hosts = [each for each in (await client.fleet(stream)).hosts if each.role != "publisher"]
             assert [[gateway.url for gateway in each.gateways] for each in hosts] == [[host.url]]
         assert (stored(root / "one"), stored(root / "two")) == (["qwen"], ["llama"])

@@ -14,17 +14,27 @@ import aiohttp
 import msgspec
 import pytest
 from click.testing import CliRunner
+from daemon.serve.hosts import (
+    REQUEST,
+    events,
+    generated,
+    invite,
+    patched,
+    printed,
+    publish,
+    until_fleet,
+)
 from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.homes import make_head
 from support.released import FOURTH, released_command
 from support.serving import Serve, alive, descendants
+from support.timing import MS
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.engine_settings import declaration_of
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError, Exit, InUseError
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.daemon.serve.nodes import link_folder
@@ -34,21 +44,15 @@ from patchswarm.daemon.serve.nodes.messages import PATH, Order, Report
 from patchswarm.daemon.serve.other_nodes import NodeEnd
 from patchswarm.daemon.serve.placement import Placement
 
-from .test_command import REQUEST, events, generated, publish
-
 SECRET = "the-nodes-of-this-engine"
 OPEN = "can take a vacant rank"
-
-
-def invite(head, uses=1):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=uses)
 
 
 @pytest.fixture
 def node(head, root):
     """Start `serve` with a rank. Each name has a home of its own."""
     token = invite(head, 8)
-    port, engines = free_port(), stand_in_engine.install(root / "env")
+    port, engines = free_port(), stand_in_engine.install(root / "env", forked=True)
 
     def start(rank, *more, name=None, engine=(), token=token, secret=SECRET, **how):
         line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", engines, "--home", root / (name or f"n{rank}")]
@@ -64,16 +68,10 @@ def node(head, root):
         pass  # removes what a killed process has left
 
 
-async def fleet(head):
-    line = ["fleet", "--stream", "qwen", "--home", str(head.home.root)]
-    return (await asyncio.to_thread(CliRunner().invoke, main, line)).output
-
-
-async def until_fleet(head, condition):
-    async with asyncio.timeout(60):
-        while not condition(table := await fleet(head)):  # noqa: ASYNC110
-            await asyncio.sleep(0.2)
-    return table
+async def unready(serve):
+    """Wait until a gateway is not ready, and return why."""
+    async with asyncio.timeout(50):  # any node is given up after a minute of silence
+        return " ".join((await serve.answering("/health", lambda code, _: code != 200))["reasons"])
 
 
 def weights(serve):
@@ -121,12 +119,10 @@ async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
 
             hold.touch()
             running = asyncio.ensure_future(generated(first))
-            while not (await first.ask("/patchswarm/status"))[1]["active_requests"]:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+            await first.answering("/patchswarm/status", lambda _, status: status["active_requests"])
             everything = descendants(second.process.pid)
             second.process.terminate()
-            while (await first.ask("/health"))[0] == 200:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+            await unready(first)
             assert alive(everything) == sorted(everything)
             hold.unlink()
             assert await running == (3, 3)
@@ -136,11 +132,11 @@ async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
         async with node(1, name="spare") as spare:
             await first.serving(3, starts=3)
             await spare.until(lambda: weights(spare) == [3])
-            engine = spare.keeper_of("--port")
+            engine, logged = spare.keeper_of("--port"), len(spare.log)
             first.process.terminate()
             assert await first.ended() == 0
             assert alive(engine) == []
-            await spare.until(lambda: "waiting for node 0 at" in spare.log.splitlines()[-1])
+            await spare.until(lambda: "waiting for node 0 at" in spare.log[logged:])
             assert (await spare.ask("/health"))[0] == 503
 
 
@@ -203,8 +199,7 @@ async def test_the_nodes_return_to_the_last_good_version_and_take_the_next_good_
         assert rebuild == "each-step" or len(list(root.glob("n?/serve/.*.older"))) == 2
         named = r"version 2 cannot be loaded: .*exited with code 1: ValueError: no qwen9"
         await until_fleet(head, lambda table: re.search(named, table))
-        line = ["wait", "--timeout", "0", "--stream", "qwen", "--home", str(head.home.root)]
-        assert re.search(named, (await asyncio.to_thread(CliRunner().invoke, main, line)).output)
+        assert re.search(named, await printed(head, "wait", "--timeout", "0"))
         await publish(head, root, 3)
         await first.serving(3, starts=2)
         await second.until(lambda: not list(root.glob("n?/serve/.*.older")))
@@ -213,6 +208,7 @@ async def test_the_nodes_return_to_the_last_good_version_and_take_the_next_good_
 
 
 @pytest.mark.extended
+@pytest.mark.preload("patchswarm.daemon")
 async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head, root, node):
     await publish(head, root, 1)
     claim = Report(rank=1, life="x", host="h", settings={}, port=1, token="t", leaving=True)
@@ -223,7 +219,8 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
             async with session.post(url, data=msgspec.json.encode(claim), ssl=context) as response:
                 return response.status, json.loads(await response.read())["reason"]
 
-    async with node(0) as first, node(1) as second:
+    forgetful = patched("daemon.serve.nodes.roster", f"_KNOWN_S = {2000 * MS}")
+    async with node(0, command=forgetful) as first, node(1) as second:
         await first.serving(1)
         anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         foreign = make_head(root / "other").identity.client_tls()
@@ -244,14 +241,6 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         result = await asyncio.to_thread(CliRunner().invoke, main, line)
         assert result.exit_code == 0, result.output
         await second.until(lambda: "this node was revoked" in second.log)
-
-
-async def unready(serve):
-    """Wait until a gateway is not ready, and return why."""
-    async with asyncio.timeout(50):
-        while (answer := await serve.ask("/health"))[0] == 200:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-    return " ".join(answer[1]["reasons"])
 
 
 @pytest.mark.extended
@@ -275,13 +264,20 @@ async def test_a_silent_node_makes_the_engine_unready_and_only_a_killed_one_stop
 
 @pytest.mark.extended
 async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, root, node):
+    stand_in_engine.install(root / "env")  # /proc does not show the environment of a forked engine
     await publish(head, root, 1)
     async with node(0) as first, node(1, name="other", secret=None) as other:  # with the same site and join token
         await other.until(lambda: "does not have its group token" in other.log)
         async with node(1, token=invite(head)) as second:
             await first.serving(1)
             await second.until(lambda: weights(second) == [1])
-            shown = [first.log, second.log, other.log, await fleet(head), str(await first.ask("/patchswarm/status"))]
+            shown = [
+                first.log,
+                second.log,
+                other.log,
+                await printed(head, "fleet"),
+                str(await first.ask("/patchswarm/status")),
+            ]
             for pid in *descendants(first.process.pid), *descendants(second.process.pid):
                 with contextlib.suppress(OSError):  # it has ended
                     shown += [str(Path(f"/proc/{pid}/{name}").read_bytes()) for name in ("cmdline", "environ")]  # noqa: ASYNC240
@@ -292,10 +288,8 @@ async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, roo
 @pytest.mark.extended
 async def test_nodes_that_are_replaced_one_at_a_time_form_no_mixed_engine_and_use_up_no_start(head, root, node):
     async def until_probe(status, *nodes):
-        async with asyncio.timeout(60):
-            for each in nodes:
-                while (await each.ask("/health?unpublished=ok"))[0] != status:  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
+        for each in nodes:
+            await each.answering("/health?unpublished=ok", lambda code, _: code == status)
 
     hold, revised = root / "hold", f"{SECRET}-2"
     async with node(0, "--max-starts", "1") as first:

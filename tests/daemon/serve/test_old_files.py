@@ -7,24 +7,29 @@ import sys
 
 import pytest
 import xxhash
+from daemon.serve.hosts import (
+    BAD,
+    cluster_of,
+    generated,
+    starts,
+)
 from local_fleet import LocalFleet, free_port
-from served_host import Served, until
+from served_host import Served
 from support import stand_in_engine
-
-from .test_versions import BAD, cluster_of, generated, starts
+from support.timing import PATIENCE_S, wait_until
 
 
 @pytest.fixture
 def claims_plugin(root):
     """Make `serve` expect relative deltas of the stand-in. It takes none, so it catches up by a reload."""
-    python = stand_in_engine.install(root / "env") / "bin" / "python3"
+    python = stand_in_engine.install(root / "env", forked=True) / "bin" / "python3"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
 
 
 async def step(cluster, *config):
     await cluster.publish(*config, numbered=False)
-    assert await cluster.member.node.service.wait("qwen", cluster.count, 60)
+    assert await cluster.member.node.service.wait("qwen", cluster.count, PATIENCE_S)
 
 
 @pytest.mark.extended
@@ -77,14 +82,14 @@ class Run:
         (folder / "config.json").write_text("{}")
         self.tokens[version] = xxhash.xxh3_64(tensor.view(torch.uint8).numpy()).hexdigest()
         self.fleet.head.client.publish(folder, stream="qwen")
-        assert all(each.client.wait("qwen", version, 60) for each in self.hosts)
+        assert all(each.client.wait("qwen", version, PATIENCE_S) for each in self.hosts)
 
     def host(self):
         self.hosts.append(node := self.fleet.add(f"h{len(self.hosts)}", "b", start=False))
         config = node.home / "config.toml"
         config.write_text(config.read_text().replace("[storage]\n", '[storage]\nrebuild = "on_demand"\nslots = 1\n'))
         node.start()
-        assert node.client.wait("qwen", len(self.tokens), 60)
+        assert node.client.wait("qwen", len(self.tokens), PATIENCE_S)
         return node
 
     def serve(self, node, *options, engine=()):
@@ -108,6 +113,7 @@ def run(root):
 
 
 @pytest.mark.extended
+@pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")
 def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild(run):
     node = run.host()
     run.step()
@@ -122,6 +128,7 @@ def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild
 
 
 @pytest.mark.extended
+@pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")
 def test_the_nodes_of_an_engine_start_on_their_newest_files_and_keep_them_together(run):
     nodes, port = [run.host(), run.host()], str(free_port())
     for _ in range(3):
@@ -135,4 +142,4 @@ def test_the_nodes_of_an_engine_start_on_their_newest_files_and_keep_them_togeth
     run.assert_first_answer(first, 4)
     assert run.files() == [2, 2]
     with nodes[1].client.lease("qwen", 3):
-        until(lambda: run.files() == [3, 3], "the first node's files follow")
+        wait_until(lambda: run.files() == [3, 3])

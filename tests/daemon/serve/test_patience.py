@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from daemon.nodes import make_head
 from support.streams import model, write_tree
+from support.timing import PATIENCE_S
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.cluster import joining
@@ -35,7 +36,7 @@ def clock(monkeypatch):
 
 
 async def lease(socket, tell=lambda *_: None, others=None):
-    async with asyncio.timeout(20), AsyncClient(socket) as client, contextlib.AsyncExitStack() as holds:
+    async with asyncio.timeout(PATIENCE_S), AsyncClient(socket) as client, contextlib.AsyncExitStack() as holds:
         return await weights.lease_current(client, "qwen", holds, tell, None, others or OtherNodes())
 
 
@@ -71,7 +72,7 @@ async def test_serve_gives_up_on_a_rank_that_never_joins(head, root, monkeypatch
 @pytest.mark.parametrize(("code", "error", "starts"), [(1, UnreachableError, 5), (None, GaveUpError, 1)])
 async def test_a_daemon_that_crashes_or_hangs_at_its_start_is_given_up(root, code, error, starts):
     processes = Mock(run=Mock(return_value=contextlib.nullcontext(Mock(wait_for=AsyncMock(return_value=code)))))
-    async with asyncio.timeout(20), AsyncClient(root / "socket") as client:
+    async with asyncio.timeout(PATIENCE_S), AsyncClient(root / "socket") as client:
         with pytest.raises(error):
             await daemon.DaemonSupervisor(processes, client, make_head(root / "h").home, "s", None, as_json=False).run()
     assert processes.run.call_count == starts
@@ -99,7 +100,11 @@ async def test_the_wait_for_the_daemon_begins_after_the_download_of_the_base(roo
     monkeypatch.setattr(main, "EngineSupervisor", Mock(return_value=engine))
     monkeypatch.setattr(main, "serve_gateway", Mock(return_value=contextlib.nullcontext(gateway)))
     settings = Mock(home=make_head(root / "h").home, base=Repository("a/b", "", ""), engine=Mock(stream="s"))
-    async with asyncio.timeout(20), AsyncClient(root / "socket") as client, contextlib.AsyncExitStack() as stack:
+    async with (
+        asyncio.timeout(PATIENCE_S),
+        AsyncClient(root / "socket") as client,
+        contextlib.AsyncExitStack() as stack,
+    ):
         host = main._Host(settings, client, stack, asyncio.Event(), processes=Mock())
         await main._lead(host, Mock(grace_s=0), 1, root, None)
     assert events == ["downloaded", "engine"]
@@ -129,7 +134,6 @@ def test_only_a_requeued_job_waits_long_to_join(root, monkeypatch):
     assert joining.head_limit_s(train.Home.at(root)) == 1800
 
 
-@pytest.mark.timeout(30)
 async def test_train_waits_out_an_outage_but_not_for_ever(root, monkeypatch):
     with train.seat_in(root, "train-a", "job", bool) as seat:
         entered = train.Training(seat, "s", ["true"], 0)._until_entered

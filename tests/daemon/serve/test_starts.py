@@ -2,13 +2,13 @@
 
 import json
 import os
-import time
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.timing import wait_until
 
 from patchswarm.daemon.client.schemas import HeadInfo, Progress, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.version_policy import Applied
@@ -223,8 +223,7 @@ def test_half_a_line_on_one_stream_does_not_hide_the_error_on_the_other():
     tail = Tail(os.fdopen(output, "rb"), os.fdopen(errors, "rb"))
     for target, text in (to_output, "loading"), (to_errors, "ValueError: no"), (to_output, " 50%"), (to_errors, " GPU"):
         os.write(target, text.encode())
-        while text not in tail.text():
-            time.sleep(0.01)
+        wait_until(lambda text=text: text in tail.text())
     os.close(to_output)
     os.close(to_errors)
     tail.drain()

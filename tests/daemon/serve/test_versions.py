@@ -1,6 +1,5 @@
 """No version ends `patchswarm serve`. Real daemons, and a stand-in for the engine."""
 
-import asyncio
 import contextlib
 import json
 import os
@@ -9,66 +8,21 @@ import signal
 
 import numpy as np
 import pytest
-from click.testing import CliRunner
-from daemon.single import head_of, member_of
-from local_fleet import clean_environment
-from safetensors.numpy import save_file
-from support import stand_in_engine
-from support.serving import Serve
+from daemon.serve.hosts import (
+    BAD,
+    GOOD,
+    UNKNOWN,
+    cluster_of,
+    generated,
+    printed,
+    starts,
+)
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import StorageFailedError
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.version_policy import identity
 from patchswarm.daemon.serve.older_copy import OlderCopy
-
-UNKNOWN = "ValueError: The checkpoint has model type `qwen9` but Transformers does not recognize it"
-GOOD = {"model_type": "qwen3"}
-BAD = {"model_type": "qwen9", "fail": {"exit": 1, "error": f"{UNKNOWN} \x07"}}
-
-
-class Cluster:
-    def __init__(self, root, head, member):
-        self.root, self.head, self.member, self.count = root, head, member, 0
-        self.fail = root / "fail"
-
-    async def publish(self, config=GOOD, tensor="embed", *, numbered=True, first=0.0, **options):
-        """Unless they are `numbered`, versions differ only in their tensors, and the stand-in names them by slot."""
-        self.count += 1
-        folder = self.root / f"step-{self.count}"
-        folder.mkdir()
-        save_file({tensor: np.array([first, *[self.count] * 7], np.float32)}, folder / "model.safetensors")
-        if numbered:
-            (folder / "weights.txt").write_text(str(self.count))
-        if config is not None:
-            (folder / "config.json").write_text(json.dumps(config))
-        await self.head.publish("qwen", folder, **options)
-
-    def serve(self, *options, node=None):
-        arguments = ["--stream", "qwen", "--engine-env", stand_in_engine.install(self.root / "env"), "--engine", "vllm"]
-        arguments += ["--home", self.root / "none", "--socket", (node or self.member).config.local.socket, *options]
-        environment = clean_environment() | {"HOME": str(self.root), "XDG_CACHE_HOME": str(self.root / "cache")}
-        return Serve(self.root, [*arguments, "--", "--fail", self.fail], environment)
-
-    async def command(self, *line):
-        where = ["--stream", "qwen", "--socket", str(self.head.config.local.socket)]
-        return (await asyncio.to_thread(CliRunner().invoke, main, [*line, *where])).output
-
-    async def fleet_says(self, text):
-        async with asyncio.timeout(60):
-            while text not in (said := await self.command("fleet")):  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-        return said
-
-    def copies(self):
-        return list(self.root.glob("cache/patchswarm/serve/*/.*.older"))
-
-
-@contextlib.asynccontextmanager
-async def cluster_of(root, **storage):
-    async with head_of(root, min_interval_s=0.0) as head, member_of(head, root, **storage) as member:
-        yield Cluster(root, head, member)
 
 
 @pytest.fixture
@@ -77,19 +31,8 @@ async def cluster(root):
         yield made
 
 
-def starts(serve):
-    lines = [json.loads(line)["message"] for line in serve.log.splitlines() if line.startswith("{")]
-    return [int(line.split()[-1]) for line in lines if line.startswith("starting vllm")]
-
-
 def crash(serve):
     os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
-
-
-async def generated(serve):
-    status, answer = await serve.ask("/v1/completions", {"model": "qwen", "prompt": "a", "max_tokens": 1})
-    assert status == 200, answer
-    return int(answer["weight_version"]), int(answer["choices"][0]["text"])
 
 
 @pytest.mark.extended
@@ -103,7 +46,7 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         assert await generated(serve) == (1, 1)
         cause = f"cannot be loaded: vllm exited with code 1: {UNKNOWN} ?"
         await cluster.fleet_says(f"version 2 {cause}")
-        assert f"serving 1, version 2 {cause}" in await cluster.command("wait", "--timeout", "0")
+        assert f"serving 1, version 2 {cause}" in await printed(cluster.head, "wait", "--timeout", "0")
         assert (UNKNOWN in serve.log, len(cluster.copies())) == (True, 1)
         newer = {"model": "qwen", "prompt": "a", "weight_version": {"min_version": 2, "wait_s": 0}}
         status, answer = await serve.ask("/v1/completions", newer)
@@ -194,7 +137,8 @@ async def test_after_a_crash_the_engine_does_not_start_on_a_version_that_it_had_
 async def test_other_failures_on_a_new_version_do_not_end_the_command_either(root, fail, said):
     async with cluster_of(root, slots=2) as cluster:
         await cluster.publish()
-        async with cluster.serve("--max-starts", "3", "--start-timeout", "8s") as serve:
+        limit = () if "exit" in fail else ("--start-timeout", "8s")
+        async with cluster.serve("--max-starts", "3", *limit) as serve:
             await serve.serving(1)
             await cluster.publish({"model_type": "large", "fail": fail})
             await cluster.fleet_says(said)

@@ -8,7 +8,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.tunnel import multiplexer
 from patchswarm.daemon.tunnel.multiplexer import Tunnel
@@ -161,7 +161,7 @@ async def test_connections_beyond_the_limit_are_refused(link, monkeypatch):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr(multiplexer, "PING_S", 0.02)
+    monkeypatch.setattr(multiplexer, "PING_S", 20 * MS)
 
 
 async def test_a_silent_tunnel_is_closed_with_its_connections(impatient, link, monkeypatch):

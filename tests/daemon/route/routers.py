@@ -1,0 +1,93 @@
+"""Start routers, and send requests through them."""
+
+import asyncio
+import contextlib
+
+import aiohttp
+import pytest
+from local_fleet import COMMAND, free_port
+from support.timing import until
+
+from daemon.gateway import host
+from patchswarm import AsyncClient
+from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.route import haproxy
+from patchswarm.daemon.route.identity import identify
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.workers import WorkerSelector
+
+TOKEN = "a-token-of-sixteen-characters"
+RELAYED = (3, 3)
+
+
+def require_haproxy():
+    try:
+        haproxy.find_haproxy()
+    except ConfigError:
+        pytest.skip("haproxy is not installed", allow_module_level=True)
+
+
+@contextlib.asynccontextmanager
+async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
+    """Yield a client, whose `using` waits for a number of servers. Other nodes are reached through tunnels."""
+    require_haproxy()
+    config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()))
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        if printed_in:
+            socket = printed_in / "admin.sock"
+            proxy = haproxy.Haproxy(socket, None, await enter(haproxy._process(socket, config.render(socket))))
+            await proxy.wait_until_started()
+        else:
+            proxy = await enter(haproxy.run_haproxy(config))
+        me = head.identity.node_id.hex()
+        selector = WorkerSelector(me, lambda _: False, max_lag=max_lag, require_tls=False, identify=identify)
+        syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), stream, selector, config)
+        task = asyncio.create_task(syncer.run(proxy, await enter(_serve_api(syncer.api, syncer.extend))))
+        stack.push_async_callback(asyncio.wait, [task])
+        stack.callback(task.cancel)
+        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+
+        async def using(count, *, kept=0):
+            await until(lambda: sum(each.is_kept for each in selector.gateways) == kept)
+            await syncer.sync()
+            await until(lambda: len(proxy.up_ids) == count)
+
+        router.using, router.haproxy, router.selector = using, proxy, selector
+        yield router
+
+
+@contextlib.asynccontextmanager
+async def route_command(node, *options, prefix=()):
+    """Yield the process of `patchswarm route` on a node's home, and its URL."""
+    require_haproxy()
+    listen = f"127.0.0.1:{free_port()}"
+    line = ("route", "--stream", "qwen", "--listen", listen, "--home", node.home.root, *options)
+    process = await asyncio.create_subprocess_exec(*prefix, COMMAND, *line)
+    try:
+        yield process, f"http://{listen}"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def complete(client, headers=None, path="/v1/completions", **body):
+    return await client.ask(path, {"model": "model", "prompt": "hi", "max_tokens": 2, **body}, headers=headers)
+
+
+async def served_by(client, headers=None):
+    answer = await complete(client, headers)
+    assert answer.status == 200, answer.body
+    return answer.headers["X-Patchswarm-Gateway"]
+
+
+async def succeeds(request):
+    return (await request).status == 200
+
+
+async def until_up(proxy, workers, expected):
+    async def are_up():
+        return await proxy.up(workers) == set(expected)
+
+    await until(are_up)

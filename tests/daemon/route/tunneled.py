@@ -1,0 +1,39 @@
+"""Hosts and requests for the `fleet` fixture, whose routers reach other nodes only through tunnels."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import msgspec
+from daemon.route.routers import complete
+from daemon.single import Single
+from support.timing import MS, PATIENCE_S
+
+from daemon.gateway import host
+
+NO_RECORD = SimpleNamespace(routing=())
+
+
+def gateway_of(node, fleet, **settings):
+    return host.gateway(
+        node.config.local.socket, engine="vllm", engine_url=fleet.engine.url, watch_s=500 * MS, **settings
+    )
+
+
+@contextlib.asynccontextmanager
+async def restarted(node, **settings):
+    await node.stop()
+    config = msgspec.structs.replace(node.config, node=msgspec.structs.replace(node.config.node, **settings))
+    async with Single(node.home, config).running() as again:
+        yield again
+
+
+async def serving(fleet):
+    await fleet.client.wait_fleet("qwen", 1, hosts=1, timeout_s=PATIENCE_S)
+
+
+async def start_request(fleet, endpoint):
+    await fleet.engine.allow(0)
+    request = asyncio.create_task(complete(endpoint))
+    await fleet.engine.until(lambda: fleet.engine.running)
+    return request
