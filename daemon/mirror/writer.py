@@ -135,10 +135,11 @@ class Writer:
 
     def unread(self) -> str:
         """Say why the mirror may hold versions that this node does not know, or return ""."""
-        unopened = [each for each in self._gossip.mirrors if self._owns(each) and each not in self._places]
+        damage, records = min(self._recovery.unreadable(), default=""), self._gossip.mirrors.values()
+        unopened = [each.stream for each in records if self._owns(each.stream) and not self._is_open(each)]
         for stream in unopened if self.has_recovered else [_NO_STREAM]:
-            return self._writes.errors.get(stream, f"{self._bucket.url} has not been read yet")
-        return min(self._recovery.unreadable(), default="")
+            return self._writes.errors.get(stream, damage or f"{self._bucket.url} has not been read yet")
+        return damage
 
     def problems(self) -> list[str]:
         """Streams that are not mirrored, and why."""
@@ -230,10 +231,14 @@ class Writer:
         await finish(asyncio.to_thread(store_signed_before, self._context.catalog, dict(self._driver.signed_before)))
         self.has_recovered, self._recovered_s = True, time.monotonic()
 
+    def _is_open(self, record: MirrorRecord) -> bool:
+        """Whether the record's place has been read. A stream that was deleted and made again has a new one."""
+        return record.stream in self._places and self._places[record.stream].record.place == record.place
+
     async def _place(self, stream: str) -> StreamMirror | None:
         """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""
         record = self._gossip.mirrors.get(stream) or current_record(self._context, self._key, stream, self._bucket.url)
-        if stream not in self._places or self._places[stream].record.place != record.place:
+        if not self._is_open(record):
             if stream not in self._written:
                 await self._remember(stream, record)
             place = StreamMirror(self._bucket, self._context, record, UPLOADS)

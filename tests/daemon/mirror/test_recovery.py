@@ -20,7 +20,7 @@ from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.socket_ranks import LAYOUT, Ranks, steps
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
@@ -76,10 +76,18 @@ class Loss:
 
 @pytest.fixture
 def loss(root, place, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 1.0)
+    monkeypatch.setattr(restore_guard, "WAIT_S", 1000 * MS)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    monkeypatch.setattr(writer, "MAX_WAIT_S", 0.1)
+    monkeypatch.setattr(writer, "MAX_WAIT_S", 100 * MS)
     return Loss(root, place)
+
+
+def truncate_recovery_objects(place):
+    intact = {path: path.read_bytes() for path in place.folder.glob("recovery/*/" + "?" * 32)}
+    for path, data in intact.items():
+        path.write_bytes(data[:-1])
+    return intact
 
 
 def refuse_puts(monkeypatch, part):
@@ -180,15 +188,15 @@ async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_ag
 @pytest.mark.parametrize("cause", ["no such directory", "is damaged"])
 async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(root, place, loss, monkeypatch, cause):
     monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", 1000 * MS)
     await publish_more(loss.head, root, 0)
     if cause == "is damaged":
-        (path,) = place.folder.glob("recovery/*/*")
-        intact = path.read_bytes()
-        path.write_bytes(intact[:-1])
+        ((path, intact),) = truncate_recovery_objects(place).items()
     else:
         place.folder.rename(root / "away")
     async with loss.restored() as head, (await loss.new_host(head)).running():
         await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
+        await until(lambda: cause in head.driver.swarm.unconfirmed())
         with pytest.raises(UnreachableError, match=cause):
             await published(head, root, 1)
         if cause == "is damaged":
@@ -196,7 +204,61 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
         else:
             (root / "away").rename(place.folder)
         await mirrored_up_to(head, 1)
+        await until(lambda: not head.driver.swarm.unconfirmed())
         assert await published(head, root, 2) == 2
+
+
+@pytest.mark.parametrize("owns_it", [True, False])
+async def test_a_mirror_that_is_read_again_stays_unread_and_names_its_damage(root, place, loss, monkeypatch, owns_it):
+    def note():
+        reasons.append((STREAM in swarm.gossip.mirrors, swarm.downloader.mirror_fallback.unread()))
+
+    def store(*arguments, store=writer.store_signed_before):
+        loop.call_soon_threadsafe(note)
+        store(*arguments)
+
+    async def get(self, path, *arguments, get=bucket.Bucket.get):
+        if path.startswith("recovery/"):
+            note()
+        return await get(self, path, *arguments)
+
+    if not owns_it:
+        rotation.rotate(loss.home, Identity.load(loss.home), loss.ca_key)
+    await publish_more(loss.head, root, 0)
+    ((path, intact),) = truncate_recovery_objects(place).items()
+    async with loss.restored() as head:
+        reasons, loop, swarm = [], asyncio.get_running_loop(), head.driver.swarm
+        await until(lambda: has_problem(head, "is damaged"))
+        monkeypatch.setattr(writer, "store_signed_before", store)
+        monkeypatch.setattr(bucket.Bucket, "get", get)
+        await until(lambda: len(reasons) >= 2)
+        path.write_bytes(intact)
+        await until(lambda: not swarm.downloader.mirror_fallback.unread())
+    assert all("is damaged" in reason for is_mended, reason in reasons if not is_mended), reasons
+    assert [reason for is_mended, reason in reasons if is_mended] == [f"{place.write} has not been read yet"]
+
+
+async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_read(root, place, loss, monkeypatch):
+    await publish_more(loss.head, root, 0)
+    loss.back_up()
+    async with Single(*loss.head).running() as head:
+        await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord(STREAM, 2, bytes(32), deleted=True), loss.ca_key))
+        await until(lambda: not place.chunks and STREAM in head.node._lifecycle._freed)
+        await mirrored_up_to(head, await published(head, root, 1))
+        record = head.driver.swarm.gossip.mirrors[STREAM]
+    intact = truncate_recovery_objects(place)
+    shutil.rmtree(place.folder / "state", ignore_errors=True)  # it may tell of the deletion too
+    async with loss.restored() as head:
+        swarm = head.driver.swarm
+        await until(lambda: has_problem(head, "is damaged") and STREAM in session(head).writer._places)
+        with monkeypatch.context() as paused:
+            for name in "_place", "_delete":
+                paused.setattr(writer.Writer, name, lambda *_: asyncio.sleep(0))
+            for path, data in intact.items():
+                path.write_bytes(data)
+            await until(lambda: swarm.gossip.mirrors.get(STREAM) == record and session(head).writer.has_recovered)
+            assert "has not been read yet" in swarm.downloader.mirror_fallback.unread()
+        await until(lambda: not swarm.downloader.mirror_fallback.unread())
 
 
 async def test_a_head_copies_no_version_below_its_high_water_mark(root, place, loss, monkeypatch):
@@ -274,7 +336,7 @@ async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root
 
     monkeypatch.setattr(WindowEncoder, "encode", fail_once)
     monkeypatch.setattr(bucket.Bucket, "put", flaky_put)
-    monkeypatch.setattr(writer, "STUCK_S", 0.1)
+    monkeypatch.setattr(writer, "STUCK_S", 100 * MS)
     async with Single(loss.home, Config.load(loss.home)).running() as head:
         await published(head, root, 0)
         (snapshot,) = head.driver.swarm.downloader.inventory.patches.values()
@@ -303,7 +365,7 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
         with Channel(head.config.local.socket, "s", 60) as channel:
             return channel.call(Begin(LAYOUT, "", [head.driver.node]), Granted).snapshot_due
 
-    monkeypatch.setattr(writer, "STUCK_S", 0.1)
+    monkeypatch.setattr(writer, "STUCK_S", 100 * MS)
     monkeypatch.setattr(writer, "upload_snapshot", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(assembly, "keep_step", lambda *_: asyncio.sleep(0))
     data, host_home = steps(), a_member(root, *loss.head, place, "host")
@@ -322,7 +384,7 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
             await host.committed("s", 2 if is_hosted else 1)
         mirror = session(head).writer._places["s"]
         stuck_s = mirror.stuck_s
-        await until(lambda: mirror.stuck_s > stuck_s + 0.5 and len(list(head.driver.swarm.connected())) == 1)
+        await until(lambda: mirror.stuck_s > stuck_s + 500 * MS and len(list(head.driver.swarm.connected())) == 1)
         assert await asyncio.to_thread(is_snapshot_due) == is_hosted
         refuse_puts(monkeypatch, "")
         await loss.revoke(head)  # the new key has to be written
