@@ -69,6 +69,12 @@ class Single:
         return await until(newest_if_idle)
 
     @contextlib.asynccontextmanager
+    async def slots_left_alone(self, stream):
+        """Keep builds and the periodic upkeep out of a stream's slots, so that a test can delete them in one go."""
+        async with self.node.replicas[stream].building_lock, self.node._chores._maintaining_slots:
+            yield
+
+    @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Single]:
         listening = bind(self.config.node.listen) if self.config.node.listen else None
         self._task = task = asyncio.create_task(self.node.run(listening))

@@ -37,7 +37,7 @@ class Run:
         for _ in range(count):
             await head.publish("qwen", self.step())
             for member in members:
-                await member.committed("qwen", len(self.truth))
+                await member.settled("qwen", len(self.truth))
 
     async def check(self, node, version):
         shutil.rmtree(out := self.folder / "out", ignore_errors=True)
@@ -181,7 +181,7 @@ async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_aga
             shutil.rmtree(folder)
         await until(lambda: not snapshots(head))
         await run.publish(head, 1)
-        await until(lambda: snapshots(head), 60)
+        await until(lambda: snapshots(head))
         await run.publish(head, 2)
         await call(head, "rollback", 4)
         assert files_of((await head.committed("qwen", 6)).path) == run.truth[4]

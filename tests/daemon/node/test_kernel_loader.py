@@ -20,9 +20,9 @@ from unittest.mock import Mock
 import pytest
 from daemon.nodes import make_head
 from numba import types
+from support.timing import PATIENCE_S, until
 
 import patchswarm
-from daemon import single
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat import precompile
 from patchswarm.daemon.engines.placement import kernels as placement
@@ -143,7 +143,7 @@ def call():
     pool.shutdown(wait=False)
 
 
-def until(log, message):
+def read_up_to(log, message):
     while message not in log.get():
         pass
 
@@ -156,7 +156,7 @@ def test_a_first_start_compiles_in_children_and_the_next_starts_none(tiny, opene
     assert not module.quadruple.signatures
     assert module.quadruple(3) == 12
     loader.start()
-    until(log, "background compiling ended")
+    read_up_to(log, "background compiling ended")
     assert module.double.signatures == [(types.float64,)]
     assert not module.quadruple.stats.cache_misses
     assert not module.double.stats.cache_misses
@@ -177,7 +177,7 @@ async def test_a_daemon_answers_and_warns_while_it_compiles(tiny, children, tmp_
     head = make_head(tmp_path / "head")
     serving = asyncio.create_task(node.serve(head.home.root, head.config, Identity.load(head.home), ServiceManager()))
     try:
-        await single.until(lambda: not children.empty())
+        await until(lambda: not children.empty())
         async with AsyncClient(head.config.local.socket) as client:
             (warning,) = (await client.node()).warnings
     finally:
@@ -266,7 +266,7 @@ def test_the_background_gives_up_on_children_that_keep_dying(tiny, opened, child
     opened([Variant(tiny().double, INT)]).start()
     for _ in range(3):
         children.get().child.outcome.put("killed")
-    until(log, "background compiling ended")
+    read_up_to(log, "background compiling ended")
     assert children.empty()
 
 
@@ -402,5 +402,5 @@ def test_even_a_paused_child_dies_with_its_killed_parent():
     ) as parent:
         child = os.pidfd_open(int(parent.stdout.readline()))
         parent.kill()
-        assert select.select([child], [], [], 60)[0]
+        assert select.select([child], [], [], PATIENCE_S)[0]
         os.close(child)

@@ -7,21 +7,16 @@ import threading
 import time
 from unittest.mock import AsyncMock, Mock, patch
 
-import numpy as np
 import pytest
-from daemon.nodes import make_head
+from daemon.publish.heads import STREAM, contents
 from daemon.single import Single, member_of
-from msgspec.structs import replace
-from support.checkpoints import model, stepped, write
-from support.ram import use_as_ram
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import UnknownVersionError, VersionNotReadyError
-from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import bases, version_encoder
 from patchswarm.daemon.replica import read_gate, schedule
 from patchswarm.daemon.replica.bootstrap import Bootstrap
@@ -35,54 +30,6 @@ from patchswarm.storage.checkpoint.base import verify_base
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots import manager
-
-STREAM = "qwen"
-
-
-def contents(folder):
-    return {path.name: path.read_bytes() for path in folder.iterdir() if not path.name.startswith(".")}
-
-
-class Rig:
-    def __init__(self, root):
-        self.root, self.made, self.ram = root, make_head(root / "head"), root / "ram"
-        self.tensors, self.random, self.count = model(1, layers=1, width=128), np.random.default_rng(0), 0
-        self.free_bytes = 1 << 30
-
-    @contextlib.asynccontextmanager
-    async def running(self, baseline="auto", **options):
-        config = self.made.config
-        storage = replace(config.storage, baseline=baseline, min_interval_s=0.0)
-        config = replace(config, storage=storage, stream={STREAM: Stream(**options)})
-        async with Single(self.made.home, config).running() as self.head:
-            yield self.head
-
-    @property
-    def slots(self):
-        return self.head.node.replicas[STREAM].slots
-
-    def patches(self, kind):
-        return sorted(
-            (e for e in self.head.driver.swarm.gossip.routes(STREAM) if e.kind is kind), key=lambda e: e.version
-        )
-
-    def copies(self):
-        """The numbers of copies in RAM and on the disk."""
-        return tuple(len(list(each.rglob("metrics.json"))) for each in (self.ram, self.made.home.root))
-
-    async def step(self, **options):
-        self.tensors, self.count = stepped(self.tensors, self.random, 0.002), self.count + 1
-        self.last = write(self.root / f"c{self.count}", self.tensors, side={"metrics.json": b"1" * self.count})
-        made = await self.head.publish(STREAM, self.last, **options)
-        assert contents(made.slot.path) == contents(self.last)
-        assert self.count == 1 or made.patch_bytes < made.full_bytes / 20
-
-
-@pytest.fixture
-def rig(root, monkeypatch):
-    rig = Rig(root)
-    use_as_ram(rig.ram, monkeypatch, lambda: rig.free_bytes)
-    return rig
 
 
 async def test_the_one_copy_follows_the_free_memory_without_looking_damaged(rig):
@@ -133,7 +80,7 @@ async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypa
 @pytest.mark.parametrize(("baseline", "is_touched"), [("auto", False), ("standby", False), ("auto", True)])
 async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, monkeypatch, baseline, is_touched):
     def slowly(*arguments):
-        time.sleep(4)  # longer than a host without a chain waits before it copies blocks
+        time.sleep(4000 * MS)  # longer than a host without a chain waits before it copies blocks
         return verify_base(*arguments)
 
     async with contextlib.AsyncExitStack() as stack:
@@ -162,7 +109,7 @@ async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_on
             await rig.step(register_only=not number)
         lost = rig.slots.current().path
     shutil.rmtree(lost)
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 50 * MS)
     monkeypatch.setattr(bases, "verify_base", verify := Mock(wraps=bases.verify_base))
     rebuild = VersionBuilder.rebuild
     monkeypatch.setattr(VersionBuilder, "rebuild", failing := Mock(side_effect=NoSpaceError("the disk is full")))
@@ -224,7 +171,8 @@ async def test_the_version_after_a_loss_of_the_ram_is_an_ordinary_step(rig, is_r
         for _ in range(3):
             await rig.step()
         if is_running:
-            shutil.rmtree(*rig.ram.iterdir())
+            async with rig.head.slots_left_alone(STREAM):
+                shutil.rmtree(*rig.ram.iterdir())
             await rig.step()
     if not is_running:
         shutil.rmtree(*rig.ram.iterdir())
@@ -255,7 +203,7 @@ async def publishing(rig):
     class Slow(version_encoder.PatchEncoder):
         def run(self):
             began.set()
-            go.wait(60)
+            go.wait(PATIENCE_S)
             return super().run()
 
     with patch.object(version_encoder, "PatchEncoder", Slow):
@@ -297,7 +245,7 @@ async def test_no_answer_leads_a_reader_to_the_files_that_a_publish_overwrites(r
 
 async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_client_asks_again(rig, monkeypatch):
     for module in calls, node_service:
-        monkeypatch.setattr(module, "LONG_POLL_S", 0.02)
+        monkeypatch.setattr(module, "LONG_POLL_S", 20 * MS)
     async with rig.running() as head, AsyncClient(head.config.local.socket) as client:
         await rig.step()
         async with publishing(rig):

@@ -7,6 +7,7 @@ import shutil
 import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model, write_tree
+from support.timing import MS, until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.publish import snapshots
@@ -16,7 +17,7 @@ from patchswarm.storage.patch.replay import Replay
 
 @pytest.fixture
 async def cluster(root, request, monkeypatch):
-    monkeypatch.setattr(snapshots, "_BASE_CHECK_S", 0.05)
+    monkeypatch.setattr(snapshots, "_BASE_CHECK_S", 50 * MS)
     async with Cluster(root, storage={"slots": getattr(request, "param", 1)}) as running:
         await asyncio.to_thread(running.client().publish, write_tree(root / "base", model(1)), stream=STREAM, base=True)
         yield running
@@ -37,7 +38,7 @@ async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     lose(root / "base")
     for step in (1, 2):
         await cluster.publish(model(1, step))
-    await cluster.until(lambda: snapshot_versions(cluster) == [1])
+    await until(lambda: snapshot_versions(cluster) == [1])
     assert await rolled_back(cluster, 2) == model(1, 1)
     assert await rolled_back(cluster, 1) == model(1)
     assert cluster.problems() == ""
@@ -47,7 +48,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     for step in (1, 2):
         await cluster.publish(model(1, step))
     (root / "base").rename(root / "moved")
-    await cluster.until(lambda: snapshot_versions(cluster) == [3])
+    await until(lambda: snapshot_versions(cluster) == [3])
     assert str(root / "base") in cluster.problems()
     await cluster.publish(model(1, 3))
     assert await rolled_back(cluster, 3) == model(1, 2)
@@ -59,7 +60,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     monkeypatch.delattr(Replay, "make")
 
     (root / "moved").rename(root / "base")
-    await cluster.until(lambda: cluster.problems() == "")
+    await until(lambda: cluster.problems() == "")
     assert await rolled_back(cluster, 2) == model(1, 1)
 
 

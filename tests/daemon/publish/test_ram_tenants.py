@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from daemon.single import Single, head_of
 from safetensors.numpy import load_file
 from support.ram import use_as_ram
+from support.timing import until
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.cli.app import main
@@ -36,6 +37,8 @@ class Runs:
 
     async def publish(self, node, streams):
         for stream in streams:
+            # A baseline that its head is still looking at is not idle.
+            await until(lambda: not any(each.building_lock.locked() for each in node.node.replicas.values()))
             self.now_s += 60
             weights = self.weights.setdefault(stream, np.random.default_rng(ord(stream)).random(SIZE // 4, "f4"))
             weights[int(self.now_s)] += 1
@@ -124,6 +127,7 @@ async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
             runs.now_s += 60
             tenants, other = node.node._context.ram, node.node._trainer._baseline("b")
             other.rewind(b"")
+            await until(lambda: not node.node._trainer._locks["a"].locked())
             await tenants.claim(other.place, SIZE, 0)
             assert node.node.service.status("a").baseline == "disk"
             other.settle(SIZE, 1, may_use_ram=True)

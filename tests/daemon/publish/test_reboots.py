@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-from daemon.publish.test_baseline import STREAM, contents, rig  # noqa: F401
+from daemon.publish.heads import STREAM, contents
 from daemon.single import Single, member_of
 from support.checkpoints import stepped, write
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.publish.snapshots import Snapshots
@@ -20,8 +20,6 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.patch.encoder import PatchEncoder
 from patchswarm.storage.slots.writer import SlotWriter
-
-# ruff: noqa: F811 - the fixture is imported
 
 
 async def step(rig, **options):
@@ -38,7 +36,7 @@ def reboot(rig):
 
 
 async def serves(rig, version, files):
-    assert contents((await rig.head.committed(STREAM, version, 10)).path) == files
+    assert contents((await rig.head.committed(STREAM, version)).path) == files
     async with member_of(rig.head, rig.root) as host:
         assert contents((await host.committed(STREAM, version)).path) == files
 
@@ -122,7 +120,7 @@ async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records
         async with member_of(head, rig.root, rebuild="on_demand", slots=1) as host:
             for version in (2000, 4000, 6000):
                 files = await step(rig, version=version)
-                assert await host.node.service.wait(STREAM, version, 30)
+                assert await host.node.service.wait(STREAM, version, PATIENCE_S)
         for _ in range(5):
             await step(rig)
         await until(lambda: rig.patches(Route.FULL)[-1].version > 6000)

@@ -6,6 +6,7 @@ import time
 import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import Home
@@ -19,16 +20,22 @@ from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Let a publish wait for the evidence however long a head takes to store it."""
+    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S / 2)
+
+
 @pytest.fixture
 def impatient(monkeypatch):
-    for name, seconds in ("SYNC_S", 0.1), ("WAIT_S", 0), ("_SLACK_S", 0.4):
+    for name, seconds in ("SYNC_S", 100 * MS), ("WAIT_S", 0), ("_SLACK_S", 400 * MS):
         monkeypatch.setattr(restore_guard, name, seconds)
 
 
 @pytest.mark.usefixtures("impatient")
 async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
     async def refuses(reason, *calls):
-        await cluster.until(lambda: reason in cluster.problems())
+        await until(lambda: reason in cluster.problems())
         for call in calls:
             with pytest.raises(UnavailableError, match=reason):
                 await call
@@ -47,13 +54,13 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
         await cluster.restore(file)
 
         head, cluster.homes["new"] = cluster.head, Home.at(root / "new")
-        await cluster.until(lambda: time.time() > file.stat().st_mtime + 1.1)  # certificates count whole seconds
+        await until(lambda: time.time() > file.stat().st_mtime + 1.1)  # certificates count whole seconds
         token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
         await enrollment.join(token, cluster.homes["new"], site="b", listen="")
         await cluster.start("new")
-        await cluster.until(lambda: head.node._evidence._heard)
+        await until(lambda: head.node._evidence._heard)
         await cluster.restore(file)  # to have outlived a head that knew nothing is no evidence either
-        await cluster.until(lambda: cluster.head.node._evidence._heard)
+        await until(lambda: cluster.head.node._evidence._heard)
         await refuses(
             "no node from before the restore",
             cluster.publish(model(1, 2)),
@@ -67,7 +74,7 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
         await cluster.served("new", 1)
         await refuses("may lag", cluster.publish(model(1, 2)))
         await cluster.start("current")
-        await cluster.until(lambda: not cluster.head.driver.swarm.unconfirmed())
+        await until(lambda: not cluster.head.driver.swarm.unconfirmed())
         for name in list(cluster.nodes):
             await cluster.stop(name)
         await cluster.start("head")
@@ -94,12 +101,12 @@ async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_
         await cluster.stop("current")
         await cluster.restore(file)
         await cluster.start("lagging")
-        await cluster.until(lambda: "may lag" in cluster.problems())
+        await until(lambda: "may lag" in cluster.problems())
         assert (await cluster.command("head", "publisher", "confirm")).exit_code == 0
         assert (await cluster.publish(model(1, 2))).version == 2
 
         await cluster.start("current")
-        await cluster.until(lambda: all("signed 2 times" in cluster.problems(name) for name in ("head", "current")))
+        await until(lambda: all("signed 2 times" in cluster.problems(name) for name in ("head", "current")))
         assert "the backup of 20" in cluster.problems()
         assert "two heads" not in cluster.problems()
         assert "old backup" in cluster.problems("current")
@@ -109,8 +116,8 @@ async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_
 
 
 async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 1.0)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    monkeypatch.setattr(restore_guard, "WAIT_S", 1000 * MS)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("host")
         await cluster.served("host", (await cluster.publish(model(1))).version)
@@ -121,9 +128,9 @@ async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root
         with monkeypatch.context() as patch:  # the download begins only after the publish
             patch.setattr(planner, "wanted", list)
             host = await cluster.start("host")
-            await cluster.until(lambda: host.driver.node in cluster.head.driver.swarm.presence.online())
+            await until(lambda: host.driver.node in cluster.head.driver.swarm.presence.online())
             publishing = asyncio.create_task(cluster.publish(model(1, 1)))
-            await cluster.until(lambda: publishing.done() or cluster.head.node.publisher.is_publishing(STREAM))
+            await until(lambda: publishing.done() or cluster.head.node.publisher.is_publishing(STREAM))
         await publishing
         assert await cluster.served("host", 2) == model(1, 1)
         assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == 2]
@@ -131,14 +138,14 @@ async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root
 
 @pytest.mark.extended
 async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("trainer")
         await cluster.join("host")
         file = await cluster.backup()
         await cluster.served("host", (await cluster.publish_sharded(model(1))).version)
         await cluster.restore(file)
-        await cluster.until(lambda: cluster.head.driver.view.with_metadata(STREAM))
+        await until(lambda: cluster.head.driver.view.with_metadata(STREAM))
         assert (await asyncio.to_thread(cluster.client().status, STREAM)).state == "seeding"
         assert not cluster.head.node.replicas[STREAM].slots.slots()
         await cluster.publish_sharded(model(1, 1))
@@ -174,13 +181,13 @@ async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_i
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not_come_back(root, monkeypatch, arrives):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
-    monkeypatch.setattr(restore_guard, "_METADATA_STALL_S", 60 if arrives else 0.2)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
+    monkeypatch.setattr(restore_guard, "_METADATA_STALL_S", PATIENCE_S if arrives else 200 * MS)
     async with Cluster(root) as cluster:
         trainer = await cluster.join("trainer")
         for step in range(3):
             await cluster.publish_sharded(model(1, step), idle=1)
-        await cluster.until(lambda: len(trainer.driver.view.with_metadata(STREAM)) == 3)
+        await until(lambda: len(trainer.driver.view.with_metadata(STREAM)) == 3)
         request, withheld = Requester.send_requests, {(1, 1)}
 
         def hold_back(picker, peer, patch, *arguments, **options):
@@ -189,9 +196,9 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
 
         monkeypatch.setattr(Requester, "send_requests", hold_back)
         await cluster.restore(await cluster.backup())
-        await cluster.until(lambda: len(cluster.head.driver.view.with_metadata(STREAM)) == 2)
+        await until(lambda: len(cluster.head.driver.view.with_metadata(STREAM)) == 2)
         if arrives:
-            asyncio.get_running_loop().call_later(1.5, withheld.clear)
+            asyncio.get_running_loop().call_later(1500 * MS, withheld.clear)
         await cluster.publish_sharded(model(1, 3), idle=1)
         kinds = {each.kind for each in cluster.head.driver.swarm.gossip.routes(STREAM) if each.version == 4}
         assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
@@ -202,8 +209,8 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
 async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
     root, monkeypatch, arrives
 ):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
-    monkeypatch.setattr(restore_guard, "WAIT_S", 60 if arrives else 0.2)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
+    monkeypatch.setattr(restore_guard, "WAIT_S", PATIENCE_S if arrives else 200 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("host")
         await cluster.served("host", (await cluster.publish(model(1))).version)
@@ -215,9 +222,9 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
         monkeypatch.setattr(Gossip, "learn", lambda own, *signed: None if signed in withheld else learn(own, *signed))
         await cluster.restore(file)
         gossip = cluster.head.driver.swarm.gossip
-        await cluster.until(lambda: gossip.announced(second))
+        await until(lambda: gossip.announced(second))
         if arrives:
-            asyncio.get_running_loop().call_later(1.5, withheld.clear)
+            asyncio.get_running_loop().call_later(1500 * MS, withheld.clear)
         assert (await cluster.publish(model(1, 2))).version == 3
         assert (gossip.head(STREAM).parent == second) == arrives
         assert await cluster.served("host", 3) == model(1, 2)
@@ -239,7 +246,7 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
         assert await cluster.served("host", 4) == model(1, 1)
         await cluster.restore(file)
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-        await cluster.until(lambda: not cluster.of_stream("host"))
+        await until(lambda: not cluster.of_stream("host"))
 
 
 @pytest.mark.extended
@@ -251,11 +258,11 @@ async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_r
         for rolls_back in (False, True):
             for step in range(2):
                 await cluster.served("host", version := (await cluster.publish_sharded(model(1, step))).version)
-            await cluster.until(lambda: not head.node.replicas[STREAM].slots.slots())
-            await cluster.until(lambda: head.driver.swarm.gossip.nodes[host.driver.node].heads)
+            await until(lambda: not head.node.replicas[STREAM].slots.slots())
+            await until(lambda: head.driver.swarm.gossip.nodes[host.driver.node].heads)
             if rolls_back:
                 await head.node.service.history.rollback(STREAM, version - 1, "")
             version = (await cluster.publish(model(1, 2))).version
             assert await cluster.served("host", version) == model(1, 2)
             assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == version]
-            await cluster.until(lambda: head.node.service.status(STREAM).state == "current")
+            await until(lambda: head.node.service.status(STREAM).state == "current")

@@ -5,6 +5,7 @@ import pytest
 from daemon.single import member_of
 from support.homes import STREAM, Cluster
 from support.streams import model, read_tree, safetensors_bytes, write_tree
+from support.timing import MS, until
 
 from patchswarm.daemon.pki import rotation
 from patchswarm.daemon.publish import restore_guard
@@ -35,7 +36,7 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
 
 @pytest.mark.extended
 async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.5)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("trainer")
         host = await cluster.join("host")
@@ -45,13 +46,13 @@ async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_a
         await cluster.stop("head")
         epoch = rotation.rotate(home, own, own.ca_key)[STREAM]
         await cluster.start("head")
-        await cluster.until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
+        await until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
         file = await cluster.backup()
         result = await cluster.head.node.service.history.rollback(STREAM, 1, "")
         assert result.epoch == epoch
         assert await cluster.served("host", result.version) == model(1, 0)
         assert host.driver.view.transition_to(STREAM, bytes.fromhex(result.manifest)).source
         await cluster.restore(file)
-        await cluster.until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
-        await cluster.until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
+        await until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
+        await until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
         assert not cluster.head.node.replicas[STREAM].slots.slots()

@@ -17,7 +17,7 @@ from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, tensor, write
 from support.ram import use_as_ram
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.node import node
 from patchswarm.daemon.publish import snapshots
@@ -98,6 +98,12 @@ class Rig:
             each.version for each in self.head.driver.view.complete(STREAM) if each.kind in (Route.FULL, Route.SKIP)
         ]
 
+    async def last_chunk(self, number):
+        """Name the last chunk of the head's patch with this number. A patch counts once its index has been read."""
+        driver = self.head.driver
+        await until(lambda: len(driver.view.complete(STREAM)) == len(driver.swarm.gossip.routes(STREAM)))
+        return chunk_names(self.head.store, driver.view.complete(STREAM)[number])[-1]
+
     def problems(self):
         return " ".join(self.head.node._problems())
 
@@ -120,8 +126,8 @@ def rig(root, monkeypatch):
     use_as_ram(root / "ram", monkeypatch)
     monkeypatch.setattr(node, "Space", partial(Space, margin_bytes=SIZE // 100))
     for module, name in (schedule, "FAILURE_RETRY_S"), (maintenance, "LEASE_CHECK_S"), (bootstrap, "LOOK_S"):
-        monkeypatch.setattr(module, name, 0.05)
-    monkeypatch.setattr(snapshots, "RETRY_S", 0.2)
+        monkeypatch.setattr(module, name, 50 * MS)
+    monkeypatch.setattr(snapshots, "RETRY_S", 200 * MS)
     with Disks() as disks:
         yield Rig(root, disks, monkeypatch)
 
@@ -211,7 +217,7 @@ async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkey
     class Slow(snapshots.PatchEncoder):
         def run(self):
             began.set()
-            go.wait(60)
+            go.wait(PATIENCE_S)
             return super().run()
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
@@ -255,7 +261,7 @@ async def test_a_baseline_leaves_ram_when_its_chain_is_lost(rig):
     rig.place, rig.disk.capacity_bytes = "ram", 10 * SIZE
     async with rig.running() as head:
         await rig.steps(2)
-        head.store.remove(chunk_names(head.store, head.driver.view.complete(STREAM)[0])[-1])
+        head.store.remove(await rig.last_chunk(0))
         head.driver.rescan(STREAM)
         await rig.steps(3)
     await rig.survives(rig.cut())
@@ -266,7 +272,7 @@ async def test_a_full_disk_keeps_the_old_chain_if_the_new_snapshot_is_incomplete
     async with rig.running() as head:
         made = await rig.steps(3)
         await head.node._anchors[STREAM]._make(snapshots.Anchor(Route.FULL, b""), made.slot)
-        head.store.remove(chunk_names(head.store, head.driver.view.complete(STREAM)[-1])[-1])
+        head.store.remove(await rig.last_chunk(-1))
         head.driver.rescan(STREAM)
         await head.node._chores._retention.shrink(head.node.replicas[STREAM])
     await rig.survives(rig.cut())
@@ -293,8 +299,8 @@ async def test_a_baseline_in_ram_that_nothing_can_repair_is_replaced_by_the_next
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.0)
     async with rig.running() as head:
         slot, replica = (await rig.steps()).slot, head.node.replicas[STREAM]
-        async with replica.building_lock:
-            head.store.remove(chunk_names(head.store, head.driver.view.complete(STREAM)[0])[-1])
+        async with head.slots_left_alone(STREAM):
+            head.store.remove(await rig.last_chunk(0))
             for path in slot.path.glob("*.safetensors"):
                 path.unlink()
         await replica.repair_with({})
@@ -323,7 +329,7 @@ async def test_a_chunk_that_the_head_has_downloaded_survives_a_power_cut(rig):
     rig.place = "ram"
     async with rig.running() as head:
         await rig.steps(2)
-        body = head.store.get(name := chunk_names(head.store, head.driver.view.complete(STREAM)[-1])[-1])
+        body = head.store.get(name := await rig.last_chunk(-1))
         head.store.remove(name)
         head.store.free_spares()
         rig.disk.sync()

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.publish.test_version_encoder import flip, silent_damage  # noqa: F401
+from daemon.publish.heads import flip
 from daemon.single import Single, head_of, member_of
 from support.socket_ranks import Ranks, steps
 from support.streams import read_tree, safetensors_bytes, write_tree
@@ -141,9 +141,8 @@ async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
 async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, twin):
     async with head_of(root, slots=slots) as head:
         await publish(head, root, every_kind(0))
-        held = head.node.replicas[STREAM].slots.slots
-        await until(lambda: len(held()) == slots)
-        (slot,) = [each for each in held() if each.twin is twin]
+        await head.settled(STREAM)
+        (slot,) = [each for each in head.node.replicas[STREAM].slots.slots() if each.twin is twin]
         flip(slot.path / "b.safetensors")
         for step in (1, 2):
             await publish(head, root, every_kind(step))

@@ -8,9 +8,10 @@ import threading
 import msgspec
 import pytest
 from daemon.nodes import make_head
+from daemon.publish.heads import flip
 from daemon.single import Single, head_of, member_of
 from support.streams import model, read_tree, write_tree
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.errors import NotRisingError, RefusedError
 from patchswarm.protocol.errors import MessageError
@@ -18,16 +19,9 @@ from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotsBusyError
-from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"
-
-
-@pytest.fixture
-def silent_damage(monkeypatch):
-    """Hide writes from the slots' file audit, as a flipped bit in memory is hidden."""
-    monkeypatch.setattr(Directories, "audit", lambda *_: False)
 
 
 def trained(root, steps):
@@ -55,22 +49,6 @@ def held(head):
     return set(head.store.names()) - named
 
 
-async def twin_made(head):
-    """Wait until the slot behind is a copy of the head."""
-    replica = head.node.replicas[STREAM]
-    async with asyncio.timeout(20):
-        while not any(slot.twin and slot.manifest == replica.current().manifest for slot in replica.slots.slots()):
-            await replica.versions.changes().wait()
-
-
-def flip(path, offset=5000):
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 4]))
-
-
 async def test_versions_rise_and_each_is_the_trainers_bytes(head, root):
     first = await publish(head, root, 0)
     second = await publish(head, root, 1)
@@ -78,7 +56,7 @@ async def test_versions_rise_and_each_is_the_trainers_bytes(head, root):
     kinds = [each.kind for each in head.driver.swarm.gossip.routes(STREAM)]
     assert sorted(kinds)[:2] == [Route.STEP, Route.FULL]
     assert second.patch_bytes < first.patch_bytes / 5
-    assert held(head) == set()
+    await until(lambda: not held(head))
 
 
 async def test_a_step_that_changes_everything_is_cut_as_finely_as_a_full_transition(head, root):
@@ -118,7 +96,7 @@ async def test_a_registered_base_sends_nothing(head, root):
     assert transition.source == transition.target == made.slot.manifest
     step = await publish(head, root, 1)
     assert step.patch_bytes > 0
-    assert held(head) == set()
+    await until(lambda: not held(head))
 
 
 @pytest.mark.parametrize("damaged", ["parent", "spare"])
@@ -127,12 +105,12 @@ async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damage
     async with member_of(head, root) as member:
         await publish(head, root, 0)
         await member.committed(STREAM, 1)
-        await twin_made(head)
+        await head.settled(STREAM)
         slots = head.node.replicas[STREAM].slots.slots()
         (slot,) = [slot for slot in slots if slot.twin is (damaged == "spare")]
         flip(slot.path / "model-00001.safetensors")
         made = await publish(head, root, 1)
-        there = await member.committed(STREAM, 2)
+        there = await member.settled(STREAM, 2)
         assert read_tree(there.path) == read_tree(made.slot.path)
         assert member.node.replicas[STREAM].failures.last is None
 
@@ -149,16 +127,16 @@ class Gate:
 
     def wait(self):
         self.reached.set()
-        assert self.open.wait(20)
+        assert self.open.wait(PATIENCE_S)
 
     async def until_reached(self):
-        assert await asyncio.to_thread(self.reached.wait, 20)
+        await until(self.reached.is_set)
 
 
 async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
     async with member_of(head, root) as member:
         first = await publish(head, root, 0)
-        await twin_made(head)
+        await head.settled(STREAM)
         os.truncate(first.slot.path / "model-00001.safetensors", 5000)
         await publish(head, root, 1)
         assert read_tree((await member.committed(STREAM, 2)).path) == model(1, 1)
@@ -166,7 +144,7 @@ async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
 
 async def test_a_publish_succeeds_although_the_parent_and_its_standby_were_truncated(head, root):
     first = await publish(head, root, 0)
-    await twin_made(head)
+    await head.settled(STREAM)
     (twin,) = [slot for slot in head.node.replicas[STREAM].slots.slots() if slot.twin]
     for slot in (first.slot, twin):
         os.truncate(slot.path / "model-00001.safetensors", 5000)
@@ -209,17 +187,17 @@ async def nothing_left(head, root, before):
     await until(lambda: set(head.store.names()) == before)
     assert known(head) == {(1, 1)}
     replica = head.node.replicas[STREAM]
-    assert not replica.building_lock.locked()
+    await until(lambda: not replica.building_lock.locked())
     assert replica.current().version == 1
     assert (await publish(head, root, 2)).slot.version == 2
-    assert held(head) == set()
+    await until(lambda: not held(head))
 
 
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize("moment", ["begin", "encode", "copy"])
 async def test_a_publish_that_is_cancelled_leaves_nothing(head, root, monkeypatch, moment, times):
     await publish(head, root, 0)
-    await twin_made(head)
+    await head.settled(STREAM)
     before = set(head.store.names())
     with monkeypatch.context() as patch:
         match moment:
@@ -257,10 +235,10 @@ async def test_what_is_being_committed_when_the_publish_is_cancelled_stays_howev
 ):
     async with member_of(head, root) as member:
         await publish(head, root, 0)
-        await twin_made(head)
+        await head.settled(STREAM)
         await member.committed(STREAM, 1)
         with monkeypatch.context() as patch:
-            await cancelled(head, root, gated(patch, StreamSlots, "commit_building"), times=times)
+            await cancelled(head, root, gated(patch, head.node.replicas[STREAM].slots, "commit_building"), times=times)
         assert head.node.replicas[STREAM].current().version == 2
         assert known(head) == {(1, 1), (1, 2)}
         slot = await member.committed(STREAM, 2)
@@ -272,7 +250,7 @@ async def test_what_is_being_committed_when_the_publish_is_cancelled_stays_howev
 async def test_a_commit_that_fails_leaves_no_version_not_even_after_a_restart(root, monkeypatch, error):
     async with head_of(root) as head:
         await publish(head, root, 0)
-        await twin_made(head)
+        await head.settled(STREAM)
         before = set(head.store.names())
 
         def failing(*_arguments, **_options):
@@ -293,7 +271,7 @@ async def test_a_commit_that_fails_leaves_no_version_not_even_after_a_restart(ro
 
 async def test_a_store_that_fails_in_mid_publish_leaves_nothing(head, root, monkeypatch):
     await publish(head, root, 0)
-    await twin_made(head)
+    await head.settled(STREAM)
     before, add, count = set(head.store.names()), head.store.add, iter(range(100))
 
     def failing(sealed):
@@ -318,7 +296,8 @@ async def test_peers_drop_what_they_have_of_a_publish_that_failed_with_the_next_
             gate.wait()
             raise NoSpaceError("the disk is full")
 
-        monkeypatch.setattr(StreamSlots, "commit_building", full)
+        await head.settled(STREAM)
+        monkeypatch.setattr(head.node.replicas[STREAM].slots, "commit_building", full)
         directory, _ = trained(root, 1)
         task = asyncio.create_task(head.publish(STREAM, directory))
         await gate.until_reached()
@@ -369,7 +348,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
             if rename:
                 tree[f"a{step}.safetensors"] = tree.pop("model-00001.safetensors")
             made = await head.publish(STREAM, write_tree(root / f"step-{step}", tree))
-            assert read_tree(made.slot.path) == read_tree((await member.committed(STREAM, step + 1)).path) == tree
+            assert read_tree(made.slot.path) == read_tree((await member.settled(STREAM, step + 1)).path) == tree
             assert (made.patch_bytes > made.full_bytes / 10) == (step == 3 and not repairs)
             assert len(head.node.replicas[STREAM].slots.slots()) == 1
             assert member.node.replicas[STREAM].failures.last is None
@@ -382,7 +361,8 @@ async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head
     async with member_of(head, root) as member:
         for step in range(2):
             await publish(head, root, step)
-        await member.committed(STREAM, 2)
+        for node in head, member:
+            await node.settled(STREAM, 2)
         chunks = (head if where == "head" else member).store.root
         for path in [chunks] if what == "root" else list(chunks.glob(what)):
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
@@ -409,7 +389,7 @@ async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root
 @pytest.mark.parametrize("damaged", [False, True])
 async def test_a_parent_is_still_verified_when_its_digest_table_is_lost(head, root, damaged):
     base = await publish(head, root, 0, register_only=True)
-    await twin_made(head)
+    await head.settled(STREAM)
     shutil.rmtree(head.store.root)
     if damaged:
         flip(base.slot.path / "model-00001.safetensors")

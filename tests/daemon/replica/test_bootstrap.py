@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from daemon.single import Single, head_of, member_of
 from support.checkpoints import files_of, stepped, weights, write
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.replica import bootstrap
 from patchswarm.storage.patch.encoder import PatchEncoder
@@ -19,7 +19,7 @@ BLOCKS = 8  # six of weights, and two side files
 
 @pytest.fixture(autouse=True)
 def quick_polls(monkeypatch):
-    monkeypatch.setattr(bootstrap, "LOOK_S", 0.02)
+    monkeypatch.setattr(bootstrap, "LOOK_S", 20 * MS)
 
 
 class Source:
@@ -41,7 +41,7 @@ class Source:
 
     async def serve(self, count):
         self.allowed += count
-        await until(lambda: len(self.served) == self.allowed, 60)
+        await until(lambda: len(self.served) == self.allowed)
 
     async def publish(self, note=b"note", changed=0.002):
         self.version += 1
@@ -52,7 +52,7 @@ class Source:
 
     async def finish(self, host):
         self.allowed = 1000
-        slot = await host.committed("s", self.version, 90)
+        slot = await host.committed("s", self.version)
         assert files_of(slot.path) == self.truth
         await until(lambda: not (slot.path.parent / DIRECTORY_NAME).exists())
 
@@ -110,7 +110,7 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
     def encode_and_pause(encoder):
         result = encode(encoder)
         overwritten.set()
-        resume.wait(100)
+        resume.wait(PATIENCE_S)
         return result
 
     async with head_of(root, slots=1) as head:
@@ -120,10 +120,10 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
         monkeypatch.setattr(PatchEncoder, "run", encode_and_pause)
         publishing = asyncio.create_task(source.publish(b"a longer note", changed))
         try:
-            await until(overwritten.is_set, 60)
+            await until(overwritten.is_set)
             assert head.node.replicas["s"].slots.is_updating_in_place
             async with member_of(head, root) as host:
-                assert files_of((await host.committed("s", 1, 60)).path) == source.truth
+                assert files_of((await host.committed("s", 1)).path) == source.truth
         finally:
             resume.set()
             await publishing

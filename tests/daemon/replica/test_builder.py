@@ -34,10 +34,8 @@ async def ready(head, member, root, almost):
     """Both nodes hold version 1 and a standby slot."""
     almost.set()
     await head.publish(STREAM, write_tree(root / "trainer" / "1", model(1, 0)))
-    await member.committed(STREAM, 1)
     for single in (head, member):
-        slots = single.node.replicas[STREAM].slots
-        await until(lambda slots=slots: any(slot.twin for slot in slots.slots()))
+        await single.settled(STREAM)
     almost.clear()
 
 
@@ -89,10 +87,9 @@ async def test_an_abandoned_publish_is_rolled_back(head, member, root, almost, m
     given_up = early_build_of(member).attempt
     assert given_up
     made = await head.publish(STREAM, write_tree(root / "trainer" / "3", model(1, 2)))
-    slot = await member.committed(STREAM, made.slot.version)
+    slot = await member.settled(STREAM, made.slot.version)
     assert read_tree(slot.path) == model(1, 2)
     assert early_build_of(member).attempt != given_up
-    await until(lambda: any(slot.twin for slot in member.node.replicas[STREAM].slots.slots()))
     (standby,) = [slot for slot in member.node.replicas[STREAM].slots.slots() if slot.twin]
     assert read_tree(standby.path) == model(1, 2)
 
@@ -109,7 +106,7 @@ async def test_a_corrupt_standby_is_not_built_on_twice_and_the_version_is_exact(
         opened.write(bytes(byte ^ 255 for byte in data))
     almost.set()
     await head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1)))
-    slot = await member.committed(STREAM, 2, within_s=60)
+    slot = await member.committed(STREAM, 2)
     assert read_tree(slot.path) == model(1, 1)
 
 

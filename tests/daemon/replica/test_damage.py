@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from daemon.single import Single, head_of, member_of
 from support.checkpoints import Tensor, files_of, weights, write
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm import AsyncClient, Client, LoadInFullError, LocalError
 from patchswarm.daemon.config.schema import Stream
@@ -28,10 +28,6 @@ from patchswarm.storage.slots.doubts import ANYWHERE
 STREAM = "qwen"
 FILES, UNTOUCHED = 8, 1000
 """Each file is one block. Version N flips the lowest bit of byte 2N in each tensor."""
-
-
-def is_idle(replica):
-    return not replica.schedule.standby_chain and not replica.building_lock.locked()
 
 
 class Pair:
@@ -57,9 +53,8 @@ class Pair:
     async def step(self, count=1):
         for _ in range(count):
             await self.publish()
-            assert await self.service.wait(STREAM, self.version, 30)
             for node in self.head, self.host:
-                await until(partial(is_idle, node.node.replicas[STREAM]))
+                await node.settled(STREAM, self.version)
 
     def flip(self, version, at=UNTOUCHED, *, bit=1, node=None, twin=False):
         slots = (node or self.host).node.replicas[STREAM].slots
@@ -81,8 +76,8 @@ class Pair:
 
 @pytest.fixture
 async def pair_of(monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
-    monkeypatch.setattr(scrubber, "RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 50 * MS)
+    monkeypatch.setattr(scrubber, "RETRY_S", 50 * MS)
     async with contextlib.AsyncExitStack() as stack:
 
         async def make(dtype="BF16", **storage):
@@ -233,7 +228,7 @@ async def test_a_doubt_that_a_full_disk_kept_out_of_the_catalog_outlasts_a_resta
     pair.flip(1)
     await pair.service.verify(STREAM, repair=True)
     await pair.restart()
-    await until(lambda: pair.replica.slots.doubts.covering((1, 1)), 5)
+    await until(lambda: pair.replica.slots.doubts.covering((1, 1)))
 
 
 # the cost
@@ -293,7 +288,9 @@ async def test_a_flipped_bit_costs_one_block_of_any_version(pair_of, monkeypatch
             await pair.restart()
             for _ in range(scrubber.REPAIR_TRIES + 1):
                 assert [each.left for each in await pair.service.verify(STREAM, repair=True)] == [1]
-            await pair.restart("head")
+    monkeypatch.setattr(scrubber, "REPAIR_TRIES", 10**6)  # at this pace, the tries would not outlast a busy head
+    if finder == "restart":
+        await pair.restart("head")
     await until(lambda: sent or finder == "rebuild")
     await pair.step(2)
     await pair.read()

@@ -1,8 +1,10 @@
 """A new host's files get each page once, whenever the kernel writes them back."""
 
 import pytest
+from daemon.replica.hosts import STREAM, Pair
 from daemon.single import head_of, member_of
 from support.checkpoints import files_of, weights
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.replica import schedule
 from patchswarm.daemon.replica.building import builder, single_pass
@@ -15,8 +17,6 @@ from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.write_buffer import WriteBuffer
 from patchswarm.storage.slots.writer import SlotWriter
-
-from .test_on_demand import STREAM, Pair
 
 LATEST = 4
 
@@ -44,7 +44,7 @@ class Writeback:
 
 @pytest.fixture
 async def pair(root, monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 20 * MS)
     monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
     monkeypatch.setattr(builder, "window_bytes", lambda _: BLOCK_BYTES)
     for module in builder, single_pass:
@@ -120,6 +120,6 @@ async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(
     monkeypatch.setattr(SinglePass, "_apply", failing)
     async with member_of(pair.head, pair.root, rebuild="on_demand") as pair.host:
         pair.service = pair.host.node.service
-        assert await pair.service.wait(STREAM, LATEST, 60)
+        assert await pair.service.wait(STREAM, LATEST, PATIENCE_S)
         assert await pair.read() == LATEST
         assert len(set(passes)) > 1

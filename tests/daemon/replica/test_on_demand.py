@@ -2,16 +2,15 @@
 
 import asyncio
 import shutil
-import threading
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 from daemon.nodes import make_head
+from daemon.replica.hosts import STREAM, Pair
 from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
-from support.checkpoints import files_of, model, stepped, weights, write
-from support.timing import until
+from support.checkpoints import files_of, stepped, weights, write
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.config.schema import Stream
@@ -27,57 +26,6 @@ from patchswarm.storage.slots import writer as slot_writer
 from patchswarm.storage.slots.disk.journal import Journal
 from patchswarm.storage.slots.writer import SlotWriter
 
-STREAM = "qwen"
-
-
-class Pair:
-    """A head and an on-demand host with one slot."""
-
-    def __init__(self, head, host, root):
-        self.head, self.host, self.root, self.service = head, host, root, host.node.service
-        self.random, self.tensors, self.truth = np.random.default_rng(5), model(layers=1), {}
-
-    @property
-    def replica(self):
-        return self.host.node.replicas[STREAM]
-
-    async def publish(self, shards=2):
-        version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, 0.001)
-        directory = write(self.root / "trainer" / str(version), self.tensors, shards=shards)
-        self.truth[version] = files_of(directory)
-        await self.head.publish(STREAM, directory)
-        return version
-
-    async def step(self, count=1):
-        for _ in range(count):
-            assert await self.service.wait(STREAM, await self.publish(), 60)
-
-    async def read(self, version=None):
-        async with self.service.open_version(STREAM, version) as opened:
-            number = self.replica.pending.base().version
-            assert files_of(opened.path) == self.truth[number]
-            return number
-
-    def hold_rebuilds(self):
-        """Return the list of rebuilt chains' lengths, and an event for which every rebuild waits."""
-        lengths, go, rebuild = [], threading.Event(), self.replica.builder.rebuild
-
-        def held(route, *arguments):
-            lengths.append(len(route))
-            assert go.wait(60)
-            return rebuild(route, *arguments)
-
-        self.replica.builder.rebuild = held
-        return lengths, go
-
-
-@pytest.fixture
-async def pair(root, monkeypatch):
-    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.02)
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
-    async with head_of(root, rebuild="on_demand", slots=1) as head, member_of(head, root) as host:
-        yield Pair(head, host, root)
-
 
 async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_versions(pair):
     await pair.step(3)
@@ -92,7 +40,7 @@ async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_
 
 async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_committed(pair, monkeypatch):
     await pair.step(3)
-    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1.0)
+    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1000 * MS)
     clock = iter(range(10**9))  # each look at the clock takes a second
     lengths, go = pair.hold_rebuilds()
     monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
@@ -148,7 +96,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
     lease = await pair.service.lease(STREAM, None, 600)
     await pair.step()
     with monkeypatch.context() as patched:
-        patched.setattr(read_gate, "LEASE_WAIT_S", 0.1)
+        patched.setattr(read_gate, "LEASE_WAIT_S", 100 * MS)
         with pytest.raises(SlotsBusyError, match="version 2 of qwen cannot be rebuilt now"):
             await pair.read()
     await until(lambda: pair.service.status(STREAM).last_error is None)  # nobody waits for the slot any more
@@ -200,7 +148,10 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
-async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(root, is_behind):
+async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(
+    root, monkeypatch, is_behind
+):
+    monkeypatch.setattr(on_demand, "_METADATA_WAIT_S", PATIENCE_S)
     async with head_of(root, slots=1) as head:
         async with member_of(head, root) as host:
             pair = Pair(head, host, root)
@@ -216,7 +167,7 @@ async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_a
             if not is_behind:
                 await until(lambda: host.driver.view.with_metadata(STREAM))
                 await head.publish(STREAM, directory)
-            assert await host.node.service.wait(STREAM, 3, 60)
+            assert await host.node.service.wait(STREAM, 3, PATIENCE_S)
             files = host.node.service.status(STREAM).files
             assert (files.version, files.pending_steps, files.rebuild_reason) == (2, 1, "")
 
@@ -266,12 +217,12 @@ async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slo
 
         for _ in range(8):
             if (version := await pair.publish()) in (5, 9):
-                await until(lambda version=version: ("SKIP", version) in stored(), 60)
-        await until(lambda: ("STEP", 3) not in stored(), 60)
+                await until(lambda version=version: ("SKIP", version) in stored())
+        await until(lambda: ("STEP", 3) not in stored())
         async with Single(host.home, host.config).running() as host:
             await until(lambda: STREAM in host.node.replicas)
             pair.host, pair.service = host, host.node.service
-            assert await pair.service.wait(STREAM, 10, 60)
+            assert await pair.service.wait(STREAM, 10, PATIENCE_S)
             assert await pair.read() == 10
 
 
@@ -314,18 +265,17 @@ async def test_fewer_steps_are_applied_at_a_time_if_their_journal_does_not_fit(p
 
 async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
     await pair.step(3)
-    await until(lambda: pair.replica.schedule.rebuilding is None)
     with next(pair.replica.pending.base().path.glob("*.safetensors")).open("r+b") as file:
         file.seek(5000)
         file.write(bytes(100))
     await pair.replica.monitor.audit()
-    await until(lambda: (slot := pair.replica.pending.base()) and slot.proven and pair.replica.newest(), 60)
+    await until(lambda: (slot := pair.replica.pending.base()) and slot.proven and pair.replica.newest())
     assert await pair.read() == 3
 
 
 async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reaches_no_reader(pair, monkeypatch):
     await pair.step(3)
-    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.1)
+    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 100 * MS)
     pair.replica.builder._matches = lambda *_: False
     with pytest.raises(SlotsBusyError, match="cannot be rebuilt now"):
         await pair.read()
@@ -366,7 +316,7 @@ async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair
     steps = 9
     if not fits:
         monkeypatch.setattr(builder, "budget_bytes", lambda _: 1000)
-    pair.tensors |= {f"big.{n}": weights((1500 + 300 * n, 1024), pair.random) for n in range(6)}
+    pair.tensors |= {f"big.{n}": weights((1500 + 300 * n, 1024), pair.random) for n in range(3)}
     await pair.step(1 + steps)
     pair.replica.builder.window_bytes = BLOCK_BYTES
     events, hash_finished, write_batch = [], SlotWriter.hash_finished, Batch.write

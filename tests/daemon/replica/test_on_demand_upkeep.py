@@ -4,12 +4,11 @@ import asyncio
 import threading
 
 import pytest
-from daemon.replica.test_on_demand import STREAM, Pair
-from daemon.replica.test_sweep import left_behind
+from daemon.replica.hosts import STREAM, Pair, left_behind
 from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.replica import schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
@@ -23,7 +22,7 @@ async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_swee
     async with head_of(root, rebuild="on_demand", slots=1) as head, member_of(head, root) as host:
         pair = Pair(head, host, root)
         await pair.step(4)
-    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 50 * MS)
     monkeypatch.setattr(retention, "SWEEP_S", 0.0)
     orphans = left_behind(host.home)
     unfollowing = replace(host.config, streams=replace(host.config.streams, follow=("other",)))
@@ -46,8 +45,8 @@ async def lacking(root, monkeypatch, request):
             step = pair.replica.pending.steps[1]
             data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
             lost = data if request.param == "data" else getattr(step.parts[0], request.param).chunks[0]
-            host.store.remove(lost[0])
-        monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
+        host.store.remove(lost[0])
+        monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 20 * MS)
         monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
         monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
         yield pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
@@ -123,7 +122,7 @@ async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, m
         planner = host.driver.swarm.downloader.planner
         await until(lambda: not any(patch.source == b"" for patch in host.driver.view.complete(STREAM)))
         monkeypatch.setattr(planner, "_is_offered", lambda _: False)  # nor has a peer the snapshot
-        monkeypatch.setattr(SlotWriter, "commit", lambda *each, **named: go.wait(60) and commit(*each, **named))
+        monkeypatch.setattr(SlotWriter, "commit", lambda *each, **named: go.wait(PATIENCE_S) and commit(*each, **named))
         reading = asyncio.create_task(pair.read())
         await until(lambda: replica.slots.is_updating_in_place)
         looks, changes = [], replica.versions.changes

@@ -3,14 +3,12 @@
 from types import SimpleNamespace
 
 import pytest
-from daemon.replica.test_on_demand import STREAM, pair  # noqa: F401
+from daemon.replica.hosts import STREAM
 from support.timing import until
 
 from patchswarm.daemon.replica import on_demand
 from patchswarm.daemon.replica.building import builder
 from patchswarm.storage.slots.disk.undo import UndoLog
-
-# ruff: noqa: F811
 
 
 def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():

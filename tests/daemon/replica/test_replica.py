@@ -6,11 +6,12 @@ import re
 import shutil
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import Single, head_of, member_of
 from support.streams import model, read_tree, write_tree
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 from support.versions import Publisher
 
 from patchswarm.daemon.net.node_record import OwnRecord
@@ -30,8 +31,8 @@ STREAM = "qwen"
 
 @pytest.fixture
 async def member(head, root, monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.2)
-    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.2)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 200 * MS)
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 200 * MS)
     async with member_of(head, root) as running:
         yield running
 
@@ -40,6 +41,7 @@ async def travels(head, member, root, steps):
     """Check that a version gets from the head to the member, byte for byte."""
     made = await published(head, root, steps)
     slot = await member.committed(STREAM, made.slot.version)
+    await until(lambda: member.node.replicas[STREAM].versions.committed_at(slot))  # the build's task has ended too
     assert read_tree(slot.path) == model(1, steps)
     return slot
 
@@ -54,6 +56,7 @@ def slots_of(single, version):
 
 async def twin_made(single, version):
     await until(lambda: any(slot.twin for slot in slots_of(single, version)))
+    await single.settled(STREAM, version)
 
 
 def spoil(path):
@@ -92,27 +95,20 @@ async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
     assert not of._can_follow((step,)), "the standby update overwrote its start"
 
 
-async def test_after_a_long_chain_the_standby_slot_is_copied(head, root, monkeypatch):
-    async with member_of(head, root) as member:
-        await travels(head, member, root, 0)
-        await twin_made(member, 1)
-        home, config = member.home, member.config
-    for steps in range(1, builder.MAX_STANDBY_PATCHES + 3):
-        made = await published(head, root, steps)
-    applied, apply = [], builder.VersionBuilder._apply
-
-    def spy(self, route, *onto, **options):
-        applied.append([leg.version for each in route for leg in each.patches])
-        return apply(self, route, *onto, **options)
-
-    monkeypatch.setattr(builder.VersionBuilder, "_apply", spy)
-    async with Single(home, config).running() as again:
-        await again.committed(STREAM, made.slot.version)
-        await twin_made(again, made.slot.version)
-        (twin,) = [slot for slot in slots_of(again, made.slot.version) if slot.twin]
-        assert read_tree(twin.path) == model(1, builder.MAX_STANDBY_PATCHES + 2)
-    (own,) = [versions for versions in applied if len(versions) > 1]  # the head updates its own slots patch by patch
-    assert own == list(range(2, made.slot.version + 1)), "the whole chain in one build"
+async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root):
+    await travels(head, member, root, 0)
+    await twin_made(member, 1)
+    of, steps = member.node.replicas[STREAM], builder.MAX_STANDBY_PATCHES + 2
+    of.builder._apply = apply = Mock(wraps=of.builder._apply)
+    of.builder._replay = replay = Mock(wraps=of.builder._replay)
+    async with of.exclusive():  # or it would build as much of the chain as has arrived
+        for step in range(steps):
+            await published(head, root, step + 1)
+        await until(lambda: len(of.schedule.route or ()) == steps)
+    await twin_made(member, steps + 1)
+    assert [read_tree(slot.path) for slot in slots_of(member, steps + 1)] == [model(1, steps)] * 2
+    assert (apply.call_count, replay.call_count) == (1, 0)
+    assert [leg.version for each in apply.call_args.args[0] for leg in each.patches] == list(range(2, steps + 2))
 
 
 async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
@@ -164,7 +160,7 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     assert step.target == made.slot.manifest
     tried = len([legs for legs in rebuilds if legs[0][0].attempt == attempt])
     member.node.replicas[STREAM].schedule.slot_freed()
-    await asyncio.sleep(0.5)  # twice the retry delay
+    await asyncio.sleep(500 * MS)  # twice the retry delay
     assert len([legs for legs in rebuilds if legs[0][0].attempt == attempt]) == tried
     assert not any(slot.withdrawn for slot in slots_of(member, 1))
 
@@ -189,15 +185,16 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
 async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, monkeypatch, removed):
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.05)
+    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 50 * MS)
     await travels(head, member, root, 0)
     for each in (head, member):
         await twin_made(each, 1)
-        of = each.node.replicas[STREAM]
-        async with of.building_lock:  # a build that is still running would add files meanwhile
+        failures = each.node.replicas[STREAM].failures
+        failures.report = report = Mock(wraps=failures.report)  # the rebuild clears the last one
+        async with each.slots_left_alone(STREAM):
             for path in (each.config.storage.slot_dir / STREAM).glob(removed):
                 shutil.rmtree(path)
-        await until(lambda of=of: of.failures.last is not None and "was removed" in of.failures.last.detail)
+        await until(lambda report=report: "was removed" in str(report.mock_calls))
         slot = await each.committed(STREAM, 1)
         assert read_tree(slot.path) == model(1, 0)
     await travels(head, member, root, 1)
@@ -221,7 +218,7 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
 
     def slow(self, *arguments, **options):
         loop.call_soon_threadsafe(entered.set)
-        asyncio.run_coroutine_threadsafe(go_on.wait(), loop).result(20)
+        asyncio.run_coroutine_threadsafe(go_on.wait(), loop).result(PATIENCE_S)
         return lease(self, *arguments, **options)
 
     # As if another thread held the lock.
@@ -245,8 +242,8 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
 
 
 async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, root, monkeypatch):
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.01)
-    monkeypatch.setattr(maintenance, "RETENTION_S", 0.01)
+    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 10 * MS)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 10 * MS)
     await published(head, root, 0)
     failures = []
 
@@ -372,8 +369,7 @@ async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that
         await member.node.service.release(STREAM, lease.lease)
     finally:
         go_on.set()
-    slot = await travels(head, member, root, 1)
-    await until(lambda: of.versions.committed_at(slot))
+    await travels(head, member, root, 1)
     assert of.schedule.pause_left_s() > 600  # nobody has read the second version
 
 

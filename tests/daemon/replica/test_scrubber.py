@@ -6,17 +6,11 @@ import threading
 from functools import partial
 
 import pytest
-from daemon.single import Single, head_of, member_of, short_path
+from daemon.single import Single, head_of, member_of
 from support.checkpoints import files_of, model, write
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 STREAM = "qwen"
-
-
-@pytest.fixture
-def root():
-    with short_path() as made:
-        yield made
 
 
 def held_up(slots, monkeypatch):
@@ -26,7 +20,7 @@ def held_up(slots, monkeypatch):
     def slowly(pace, size_bytes):
         went_on = pace(size_bytes)
         waiting.set()
-        go_on.wait(30)
+        go_on.wait(PATIENCE_S)
         return went_on
 
     monkeypatch.setattr(
@@ -40,12 +34,11 @@ def held_up(slots, monkeypatch):
 async def test_a_requested_verification_reports_progress_only_while_it_runs(root, tmp_path, monkeypatch):
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, write(tmp_path / "1", model()))
-        slot, service = await head.committed(STREAM, 1), head.node.service
-        await until(lambda: len(head.node.replicas[STREAM].slots.slots()) == 2)  # the version and its standby
+        slot, service = await head.settled(STREAM, 1), head.node.service
         assert service.status(STREAM).progress is None
         waiting, go_on = held_up(head.node.replicas[STREAM].slots, monkeypatch)
         verifying = asyncio.create_task(service.verify(STREAM, repair=False))
-        await asyncio.to_thread(waiting.wait, 30)
+        await until(waiting.is_set)
         progress = service.status(STREAM).progress
         assert (progress.stage, progress.version, progress.done_bytes) == ("verify", 1, slot.layout.size)
         assert progress.total_bytes == 2 * slot.layout.size, "all slots count together"
@@ -58,12 +51,11 @@ async def test_a_requested_verification_reports_progress_only_while_it_runs(root
 async def test_a_routine_check_reports_no_progress(root, tmp_path, monkeypatch):
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, write(tmp_path / "1", model()))
-        await head.committed(STREAM, 1)
-        await until(lambda: len(head.node.replicas[STREAM].slots.slots()) == 2)
+        await head.settled(STREAM, 1)
         waiting, go_on = held_up(head.node.replicas[STREAM].slots, monkeypatch)
         upkeep = head.node.upkeeps[STREAM]
         checking = asyncio.create_task(upkeep._check(head.node.replicas[STREAM].current(), repair=True))
-        await asyncio.to_thread(waiting.wait, 30)
+        await until(waiting.is_set)
         assert head.node.service.status(STREAM).progress is None
         go_on.set()
         assert (await checking).bad == 0
@@ -95,8 +87,7 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root,
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
         async with member_of(head, root) as member:
-            slot = await member.committed(STREAM, 1)
-            await until(lambda: len(member.node.replicas[STREAM].slots.slots()) == 2)
+            slot = await member.settled(STREAM, 1)
             checks = await member.node.service.verify(STREAM, repair=True)
             assert [check.bad for check in checks] == [0, 0], "and all is mapped now"
             harmed(slot, harm)
@@ -111,8 +102,7 @@ async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, mon
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
         async with member_of(head, root) as member:
-            slot = await member.committed(STREAM, 1)
-            await until(lambda: len(member.node.replicas[STREAM].slots.slots()) == 2)
+            slot = await member.settled(STREAM, 1)
         harmed(slot, harm)
         async with Single(member.home, member.config).running() as again:
             assert files_of((await again.committed(STREAM, 1)).path) == files_of(directory)

@@ -8,13 +8,15 @@ from daemon.nodes import free_port
 from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, weights, write
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.daemon.replica import block_copier, bootstrap, version_reader
+from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.protocol.chain.snapshot_policy import size_of
 from patchswarm.protocol.gossip.state import Gossip
+from patchswarm.protocol.scheduler import late_imports
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.manifest import Manifest, Route, Transition
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -44,7 +46,7 @@ class Run:
 
     async def reaches(self, *hosts):
         for host in hosts:
-            assert await host.node.service.wait("s", self.version, 90)
+            assert await host.node.service.wait("s", self.version, PATIENCE_S)
 
     async def add(self, name, rebuild="on_demand"):
         options = {"listen": f"127.0.0.1:{free_port()}", "rebuild": rebuild, "slots": 1, "min_interval_s": 0}
@@ -63,6 +65,16 @@ class Run:
             await until(lambda host=host: self.head.driver.swarm.gossip.nodes[host.driver.node].heads)
 
 
+async def connected(hosts):
+    """Wait until each host has reached the head and all the others."""
+    await until(lambda: all(len(list(host.driver.swarm.connected())) == len(hosts) for host in hosts))
+
+
+def knows_files_of(host, neighbor):
+    record, slot = host.driver.swarm.gossip.nodes.get(neighbor.driver.node), neighbor.node.replicas["s"].pending.base()
+    return record and slot and slot.manifest in {head.manifest for head in record.block_heads}
+
+
 def across_sites(*hosts):
     return sum(host.driver.peers.stats.received_bytes["wan"] for host in hosts)
 
@@ -73,7 +85,12 @@ async def run(head, root, monkeypatch):
         sizes.append(len(data))
         real(copy, block, data)
 
-    monkeypatch.setattr(bootstrap, "LOOK_S", 0.05)
+    monkeypatch.setattr(bootstrap, "LOOK_S", 50 * MS)
+    for name in "PATIENCE_POLLS", "STRANDED_POLLS", "_RECORDS_POLLS":  # these last as long as by default
+        monkeypatch.setattr(bootstrap, name, 10 * getattr(bootstrap, name))
+    # A host that has waited this long for a neighbor fetches the same bytes from the other site.
+    for module, name in (late_imports, "CONNECT_GRACE_S"), (late_imports, "PATIENCE_S"), (block_copier, "STALL_S"):
+        monkeypatch.setattr(module, name, PATIENCE_S / 3)
     monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 2)
     monkeypatch.setattr(PartialCopy, "write", counted)
     async with contextlib.AsyncExitStack() as nodes:
@@ -91,10 +108,12 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
         monkeypatch.setattr(encoder, "batch_bytes", lambda _: 2 * BLOCK_BYTES)
         monkeypatch.setattr(PublishContext, "sizes_for", lambda *_: (2 * BLOCK_BYTES, BLOCK_BYTES))
     await run.begin(3500 if bands == 4 else 2000, bands)
-    neighbors = [await run.add(name, rebuild) for name in "xy"]
+    with monkeypatch.context() as waiting:  # a host that is still alone would request its neighbor's share too
+        waiting.setattr(ChainPlanner, "wanted", lambda _: [])
+        waiting.setattr(bootstrap.Bootstrap, "_is_stuck", lambda _: False)
+        await connected(neighbors := [await run.add(name, rebuild) for name in "xy"])
     await run.reaches(*neighbors)
-    # The snapshot has only a few chunks, and the endgame may request one of them twice.
-    assert across_sites(*neighbors) < 1.5 * size_of(run.head.driver.swarm.gossip.routes("s")[0])
+    assert across_sites(*neighbors) < 1.1 * size_of(run.head.driver.swarm.gossip.routes("s")[0])
     run.written.clear()  # the later neighbor may have copied the earlier one's blocks
     await run.step(*neighbors)
     await run.check(neighbors[0])
@@ -106,6 +125,10 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
         if not left and (bands != 4 or len(run.written) in (4, 6)):
             await run.step(*neighbors)
             await run.check(neighbors[run.version % 2])
+            # A joiner that is refused twice for lack of this news goes on with the new version, and writes again.
+            await until(lambda: all(knows_files_of(host, each) for each in neighbors))
+            await until(lambda: host.driver.swarm.gossip.head("s").version == run.version)
+            await until(lambda: run.version in {each.version for each in host.driver.view.complete("s")})
         return left
 
     monkeypatch.setattr(version_reader.Reading, "blocks", blocks)
@@ -119,8 +142,7 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
 
 @pytest.mark.extended
 async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(run):
-    hosts = [await run.add(name) for name in "xyz"]
-    await until(lambda: all(len(list(host.driver.swarm.connected())) == 3 for host in hosts))
+    await connected(hosts := [await run.add(name) for name in "xyz"])
     await run.begin(1500, register_only=True)
     for host in hosts:
         await run.check(host)
@@ -132,12 +154,12 @@ async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sit
     async def probe(copier, *arguments, real=block_copier.BlockCopier._probe):
         probes.append(await real(copier, *arguments))
 
-    for name, value in {"STALL_S": 1e6, "_PROBE_S": 0.5, "_PROBE_BLOCKS": 1}.items():
+    for name, value in {"STALL_S": 1e6, "_PROBE_S": 500 * MS, "_PROBE_BLOCKS": 1}.items():
         monkeypatch.setattr(block_copier, name, value)
     monkeypatch.setattr(block_copier.BlockCopier, "_probe", probe)
     slow, host, probes = await run.add("x"), await run.add("y"), []
     slow.driver.swarm.blocks.hold_off(float("inf"))
-    await until(lambda: len(list(host.driver.swarm.connected())) == 2)
+    await connected([slow, host])
     await run.begin(1500, register_only=True)
     await run.check(host)
     assert len(probes) == 1
@@ -148,7 +170,7 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     async def nothing(*_, **__):
         return None
 
-    monkeypatch.setattr(block_copier, "STALL_S", 1.0)
+    monkeypatch.setattr(block_copier, "STALL_S", 1000 * MS)
     await run.begin(100)
     await run.reaches(neighbor := await run.add("x"))
     await run.drop_snapshots(neighbor)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from daemon.service.test_delta_cache import STREAM, Publishing, leads, read
+from daemon.service.deltas import STREAM, Publishing, leads, read
 from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
@@ -41,7 +41,8 @@ async def fleet_of(*, bands=1, **storage):
         async with head_of(root, min_interval_s=0.0, **storage) as head, member_of(head, root) as member:
             head.config.stream[STREAM] = Stream(bands=bands)
             steps = Steps(head, root)
-            await member.committed(STREAM, await steps.step())
+            await member.settled(STREAM, await steps.step())
+            await head.settled(STREAM)
             async with AsyncClient(member.config.local.socket) as client:
                 yield steps, member, client
 
@@ -74,7 +75,7 @@ def damage(member, steps, *, changed):
 async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(slots, monkeypatch):
     async with fleet_of(slots=slots) as (steps, member, client):
         go, rebuild = threading.Event(), VersionBuilder.rebuild
-        monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(30) and rebuild(*given))
+        monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(PATIENCE_S) and rebuild(*given))
         monkeypatch.setattr(SlotWriter, "apply", None)  # the staged log is replayed
         waiting = await awaited(member, client, 1)
         try:
@@ -125,7 +126,7 @@ async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, ba
         waiting = await awaited(member, client, 1)
         go, rebuild = threading.Event(), VersionBuilder.rebuild
         if is_staged := bands == 1 and not changed:  # the rebuild finds the damage and withdraws the delta
-            monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(30) and rebuild(*given))
+            monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(PATIENCE_S) and rebuild(*given))
         try:
             await steps.step(damage(member, steps, changed=changed))
             if is_staged:

@@ -4,17 +4,16 @@ import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
+from daemon.replica.hosts import left_behind
 from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from support.streams import model, write_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.replica.upkeep import maintenance, retention
-from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
-from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.shares.baseline import State
 
 STREAM = "qwen"
@@ -22,20 +21,11 @@ STREAM = "qwen"
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch):
-    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 50 * MS)
 
 
 async def published(head, root, steps):
     return await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)))
-
-
-def left_behind(home, count=3):
-    """Store chunks that no patch names, as a killed publish leaves them."""
-    store = ChunkStore(home.chunks)
-    orphans = [b"chunk %d of a publish that was killed" % number for number in range(count)]
-    for chunk in orphans:
-        store.put(digest(chunk), chunk)
-    return {digest(chunk) for chunk in orphans}
 
 
 async def test_a_restarted_head_deletes_what_a_killed_publish_left_and_nothing_else(root):
@@ -135,13 +125,12 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
 async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
     async with head_of(root) as head, member_of(head, root, retain_versions=2) as host:
         for steps in range(5):
-            await host.committed(STREAM, (await published(head, root, steps)).slot.version)
+            await host.settled(STREAM, (await published(head, root, steps)).slot.version)
             if steps == 1:
                 step = host.driver.swarm.gossip.routes(STREAM)[-1]
-                await until(lambda: not host.node.replicas[STREAM].schedule.needed())
                 for name, _ in host.driver.swarm.downloader.inventory.patches[step.attempt].chunks.values():
                     host.store.remove(name)
                 host.driver.forget_chunks(step.attempt)
-        await until(lambda: not host.store.has(step.parts[0].index.chunks[0][0]), 5)
+        await until(lambda: not host.store.has(step.parts[0].index.chunks[0][0]))
         # A thread deletes the files, and the view follows only when it has finished.
-        await until(lambda: [each.version for each in host.driver.view.complete(STREAM)] == [4, 5], 5)
+        await until(lambda: [each.version for each in host.driver.view.complete(STREAM)] == [4, 5])

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from support.timing import PATIENCE_S
 
 PROGRAM = """
 import resource, sys
@@ -26,7 +27,9 @@ print(taken() - since)
 
 
 def pages_taken(how):
-    made = subprocess.run([sys.executable, "-c", PROGRAM, how], capture_output=True, text=True, check=True, timeout=60)
+    made = subprocess.run(
+        [sys.executable, "-c", PROGRAM, how], capture_output=True, text=True, check=True, timeout=PATIENCE_S
+    )
     return int(made.stdout)
 
 

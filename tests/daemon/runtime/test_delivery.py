@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from aiohttp import web
 from support.certificates import write_certificate
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.gateway.access import server_tls
 from patchswarm.daemon.runtime import delivery
@@ -53,18 +53,18 @@ def test_a_tls_server_waits_for_a_client_that_has_not_read(tmp_path, monkeypatch
             await until(lambda: waiting.done() or len(polls) > 2)
             assert not waiting.done()
             assert await asyncio.to_thread(lambda: client.getresponse().read()) == BODY
-            await asyncio.wait_for(waiting, 20)
+            await asyncio.wait_for(waiting, PATIENCE_S)
             client.close()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 131072)
         port, trust = listener.getsockname()[1], ssl.create_default_context(cafile=certificate)
-        with closing(http.client.HTTPSConnection("localhost", port, timeout=20, context=trust)) as client:
+        with closing(http.client.HTTPSConnection("localhost", port, timeout=PATIENCE_S, context=trust)) as client:
             uvloop.run(run(listener, client))
 
 
 async def test_a_daemon_that_hangs_does_not_use_up_the_grace_period(monkeypatch):
-    monkeypatch.setattr(supervised, "_SILENT_S", 0.01)
+    monkeypatch.setattr(supervised, "_SILENT_S", 10 * MS)
     answer = asyncio.Future()
-    await asyncio.wait_for(supervised.until_tunneled(SimpleNamespace(node=lambda: answer)), 20)
+    await asyncio.wait_for(supervised.until_tunneled(SimpleNamespace(node=lambda: answer)), PATIENCE_S)
     assert answer.cancelled()

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.errors import Exit
 
@@ -46,4 +47,4 @@ def test_a_command_cleans_up_unless_it_is_signalled_again(program, code, twice):
             process.terminate()
         else:
             print(file=process.stdin, flush=True)
-        assert process.wait(60) == (Exit.INTERRUPTED if twice else code)
+        assert process.wait(PATIENCE_S) == (Exit.INTERRUPTED if twice else code)

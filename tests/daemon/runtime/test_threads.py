@@ -1,7 +1,6 @@
 """Small work goes to threads and comes back to the event loop, whoever has stopped waiting meanwhile."""
 
 import asyncio
-import gc
 import subprocess
 import sys
 import threading
@@ -9,6 +8,7 @@ import weakref
 from functools import partial
 
 import pytest
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.runtime.threads import Workers, cancellable
 
@@ -66,9 +66,7 @@ async def test_a_thread_that_has_nothing_to_do_keeps_nothing_of_what_it_did(work
     gone = weakref.ref(chunk)
     await workers.do(partial(id, chunk))
     del chunk
-    await workers.do(lambda: None)  # the loop, too, has let go of the call by then
-    gc.collect()
-    assert gone() is None
+    await until(lambda: gone() is None)
 
 
 async def test_a_cancellation_is_passed_on_although_a_task_group_fails_while_stopping():
@@ -100,12 +98,7 @@ async def test_closed_threads_finish_what_they_have_and_take_no_more():
     with pytest.raises(RuntimeError, match="are to end"):
         workers.do(lambda: 1)
     assert await asyncio.gather(*had) == list(range(20))
-    for _ in range(100):
-        left = [each.name for each in threading.enumerate() if each.name.startswith("closing")]
-        if not left:
-            break
-        await asyncio.sleep(0.05)
-    assert not left
+    await until(lambda: not any(each.name.startswith("closing") for each in threading.enumerate()))
 
 
 ENDING = """
@@ -132,5 +125,5 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("how", ["closed", "left open"])
 def test_a_process_that_ends_finishes_what_was_begun(tmp_path, how):
-    subprocess.run([sys.executable, "-c", ENDING, str(tmp_path / "file"), how], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", ENDING, str(tmp_path / "file"), how], check=True, timeout=PATIENCE_S)
     assert (tmp_path / "file").read_text() == "whole"

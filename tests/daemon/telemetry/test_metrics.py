@@ -21,15 +21,16 @@ def measured(single):
 async def test_a_version_that_travels_is_counted_on_both_ends_and_its_life_has_one_id(root):
     async with head_of(root) as head, member_of(head, root) as member:
         made = await head.publish(STREAM, write_tree(root / "trainer", model(1)))
-        slot = await member.committed(STREAM, made.slot.version)
-        await until(lambda: head.node.service.lives(STREAM) and member.node.service.lives(STREAM))
+        slot = await member.settled(STREAM, made.slot.version)
+        await until(
+            lambda: measured(head)["sent_bytes_total", "wan"] == measured(member)["received_bytes_total", "wan"]
+        )
 
         here, there = measured(head), measured(member)
         assert there["version", STREAM] == here["version", STREAM] == slot.version
         assert there["head_version", STREAM] == slot.version
         assert there["lag_versions", STREAM] == 0
         assert there["received_bytes_total", "wan"] >= made.patch_bytes  # the chunks, and the lists
-        assert here["sent_bytes_total", "wan"] == there["received_bytes_total", "wan"]
         assert there["duplicate_bytes_total",] == 0
         assert there["chunk_failures_total", "damaged"] == 0
         assert there["slots", "committed", STREAM] == 1
