@@ -112,14 +112,15 @@ class Failover:
     def claim_received(self, peer: PeerState, claim: Claim, now_s: float) -> bool:
         """Handle a peer's claim, and return whether new requests have become possible.
 
-        Claims of penalized peers are ignored, but their releases are not.
+        Claims of penalized peers are ignored, but their releases are not. Raises MessageError.
         """
+        chunks = ChunkSet()
+        chunks.add_ranges(claim.ranges)
         plans, patch = self._plans.get(claim.attempt), self._inventory.patches.get(claim.attempt)
         released = claim.rank == RELEASED
         if plans is None or patch is None or (peer.score.is_penalized and not released):
             return False
-        plan, chunks = plans[0], ChunkSet()
-        chunks.add_ranges(claim.ranges)
+        plan = plans[0]
         bits = lowest(chunks.data & plan.assigned, 2 * HORIZON)
         if peer.site != self._site():
             return not released and self._on_stolen(peer, patch, plan, bits)
