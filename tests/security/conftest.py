@@ -1,11 +1,21 @@
 """What attacks need: a fleet of whole daemons in the test's own loop, checkpoints, and the key of a cluster's CA."""
 
 import contextlib
+import math
 
 import numpy as np
 import pytest
 from daemon.single import member_of
 from support.checkpoints import model, stepped, write
+
+from patchswarm.protocol.swarm import core
+
+
+@pytest.fixture(autouse=True)
+def _silence_is_allowed(monkeypatch):
+    """Otherwise a daemon drops every raw member within seconds, and a test of a hang-up passes without its guard."""
+    for limit in ("SILENT_S", "HELLO_S"):
+        monkeypatch.setattr(core, limit, math.inf)
 
 
 @pytest.fixture

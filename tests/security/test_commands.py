@@ -2,30 +2,19 @@
 
 import json
 import shutil
-import time
 
 import numpy as np
-import pytest
 from local_fleet import LocalFleet, Node
 from support.checkpoints import files_of, model, stepped, write
-
-pytestmark = pytest.mark.timeout(300)
+from support.timing import PATIENCE_S, wait_until
 
 
 def peers_of(node):
     return {peer["node"]: peer["connected"] for peer in json.loads(node.command("peers", "--json").stdout)["peers"]}
 
 
-def within(seconds, condition):
-    """Wait for what another process comes to know."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
 def same(node, stream, version, directory):
-    assert node.client.wait(stream, version, 120) is not None, node.log.read_text()[-3000:]
+    assert node.client.wait(stream, version, PATIENCE_S) is not None, node.log.read_text()[-3000:]
     with node.client.lease(stream, version) as lease:
         return files_of(lease.path) == files_of(directory)
 
@@ -46,10 +35,10 @@ def test_a_cluster_with_its_ca_on_a_stick_from_init_over_revoke_to_adopt(root, t
         assert same(thief, "qwen", 1, first)
 
         name = thief.client.node().node
-        within(20, lambda: peers_of(heir).get(name))
+        wait_until(lambda: peers_of(heir).get(name))
         assert json.loads(head.command("revoke", name[:12], "--json").stdout) == {"node": name, "daemon_told": True}
-        within(20, lambda: name not in peers_of(heir) and name not in peers_of(head))
-        within(20, lambda: "was revoked" in thief.command("status").stdout)
+        wait_until(lambda: name not in peers_of(heir) and name not in peers_of(head))
+        wait_until(lambda: "was revoked" in thief.command("status").stdout)
 
         head.kill()  # and lost
         heir.stop()

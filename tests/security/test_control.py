@@ -10,16 +10,15 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import Single
 from local_fleet import free_port
+from security.command import run
 from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import Client, Publisher
-from patchswarm.daemon.cli import app
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError
@@ -65,9 +64,7 @@ async def site(head, fleet, root):
             )
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
-            await until(
-                lambda: any(each.working and bool(each.worker.tunnel) != direct for each in selector.gateways), 60
-            )
+            await until(lambda: any(each.working and bool(each.worker.tunnel) != direct for each in selector.gateways))
             return host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None), syncer
 
         yield SimpleNamespace(
@@ -76,8 +73,7 @@ async def site(head, fleet, root):
 
 
 async def control(node, *arguments):
-    line = ["control", *arguments, "--socket", str(node.config.local.socket)]
-    return await asyncio.to_thread(CliRunner().invoke, app.main, line)
+    return await run(node, "control", *arguments)
 
 
 def has_right(observer, node):
@@ -90,6 +86,9 @@ def has_right(observer, node):
 async def test_a_members_router_controls_generation_only_while_the_head_grants_it(head, site, direct):
     (theirs, _), (ours, _) = await site.router(site.rented, direct=direct), await site.router(head, direct=direct)
     name = site.rented.identity.node_id.hex()
+
+    async def is_served():
+        return (await theirs.generate()).status == 200
 
     async def assert_refused():
         await site.engine.allow(0)
@@ -105,15 +104,13 @@ async def test_a_members_router_controls_generation_only_while_the_head_grants_i
 
     await assert_refused()
     assert [(await ours.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
-    assert (await control(head, "grant", name[:10])).exit_code == 0
+    assert (await control(head, "grant", name[:10])).returncode == 0
     dialer, node = site.rollout.node._routing._dialer, site.rented.identity.node_id
     await until(lambda: node in dialer._entitled)
     assert [(await theirs.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
-    assert (await control(head, "withdraw", name[:10])).exit_code == 0
+    assert (await control(head, "withdraw", name[:10])).returncode == 0
     await until(lambda: node not in dialer._entitled and node not in dialer._trusted)
-    async with asyncio.timeout(30):  # a tunnel that was used with the right is cut, and dialed again
-        while (await theirs.generate()).status != 200:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    await until(is_served)  # a tunnel that was used with the right is cut, and dialed again
     await assert_refused()
 
 
@@ -184,7 +181,7 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
     name = second.identity.node_id
     await until(lambda: name in first.driver.swarm.gossip.nodes)
     refused = await control(first, "grant", name.hex())
-    assert (refused.exit_code != 0, "on the head" in refused.stderr) == (True, True)
+    assert (refused.returncode != 0, "on the head" in refused.stderr) == (True, True)
     await first.driver.set_grants((name, first.identity.node_id))  # as a modified daemon would
     await until(lambda: head.driver.swarm.gossip.nodes[first.identity.node_id].controllers)
     assert list(controllers(head.driver.swarm.gossip)) == [head.identity.node_id]
@@ -196,7 +193,7 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
         (("withdraw", head.identity.node_id.hex()), "keeps the right (issuer)"),
     ):
         result = await control(head, *arguments)
-        assert (result.exit_code != 0, text in result.stderr) == (True, True), result.stderr
+        assert (result.returncode != 0, text in result.stderr) == (True, True), result.stderr
     await control(head, "grant", name.hex())
     await head.stop()
     async with Single(head.home, head.config).running() as again:

@@ -17,8 +17,6 @@ from patchswarm.protocol.swarm.effects import Rival
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 
-pytestmark = pytest.mark.timeout(120)
-
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("meet", ["through a member", "face to face"])
@@ -26,9 +24,10 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
     await head.publish("qwen", next(checkpoints))
     member = await fleet(listen=f"127.0.0.1:{free_port()}")
     await member.committed("qwen", 1)
+    await head.settled("qwen")
     seeds = (member.config.node.listen,) if meet == "through a member" else (head.config.node.listen,)
     async with copy_of(head, root / "copy", seeds=seeds).running() as copy:
-        await until(lambda: head.driver.renewal.is_copied and copy.driver.renewal.is_copied, 60)
+        await until(lambda: head.driver.renewal.is_copied and copy.driver.renewal.is_copied)
         for node in (head, copy):
             assert "from a copy of its home: neither publishes" in said(node)
             with pytest.raises(RefusedError, match="delete its home"):

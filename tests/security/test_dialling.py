@@ -16,7 +16,6 @@ from patchswarm.protocol.wire.manifest import NodeRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = pytest.mark.timeout(60)
 PUBLIC = Node(listen="0.0.0.0:7340", advertise=("198.51.100.7:7340",), seeds=("203.0.113.1:7340",))
 LAB = Node(listen="127.0.0.1:7340")
 FORBIDDEN = [

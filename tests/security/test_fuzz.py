@@ -9,6 +9,7 @@ from fuzzing.http import fuzz_http
 from fuzzing.mutate import Mutator
 from fuzzing.run import MEMORY_BYTES, fuzz
 from fuzzing.targets import TARGETS, Target
+from support.timing import PATIENCE_S
 
 from patchswarm.protocol.errors import MessageError
 from patchswarm.storage.checkpoint.reader import scan
@@ -25,7 +26,7 @@ def judge(outcome):
 
 @pytest.mark.parametrize("name", BY_NAME)
 def test_bent_input_raises_what_it_may_and_needs_no_memory(name):
-    judge(fuzz(BY_NAME[name], 60, seed=5, most=CASES))
+    judge(fuzz(BY_NAME[name], PATIENCE_S, seed=5, most=CASES))
 
 
 def test_the_weight_files_are_split_at_their_tensors_before_they_are_damaged(tmp_path):
@@ -38,7 +39,7 @@ def test_the_weight_files_are_split_at_their_tensors_before_they_are_damaged(tmp
 
 
 def test_bent_requests_meet_no_error_of_the_daemons_own():
-    outcome = fuzz_http(60, seed=5, most=CASES)
+    outcome = fuzz_http(PATIENCE_S, seed=5, most=CASES)
     assert outcome.finding == ""
     assert outcome.refused
 
@@ -65,7 +66,7 @@ def test_an_error_that_nobody_allowed_is_a_finding_with_its_case():
     def fail():
         raise KeyError("x")
 
-    outcome = fuzz(target_that(fail), 5, seed=1, most=10)
+    outcome = fuzz(target_that(fail), PATIENCE_S, seed=1, most=10)
     assert outcome.cases == 1
     assert "KeyError: 'x'" in outcome.finding
 
@@ -74,13 +75,13 @@ def test_an_allowed_error_is_none():
     def refuse():
         raise MessageError("no")
 
-    assert fuzz(target_that(refuse), 5, seed=1, most=10).finding == ""
+    assert fuzz(target_that(refuse), PATIENCE_S, seed=1, most=10).finding == ""
 
 
 def test_memory_without_bounds_is_a_finding(monkeypatch):
     peaks = iter((0, MEMORY_BYTES + 1))
     monkeypatch.setattr(run, "peak_bytes", lambda: next(peaks))
-    assert "over the limit" in fuzz(target_that(lambda: None), 5, seed=1, most=10).finding
+    assert "over the limit" in fuzz(target_that(lambda: None), PATIENCE_S, seed=1, most=10).finding
 
 
 def test_the_same_seed_bends_alike():

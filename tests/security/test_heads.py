@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import Single
@@ -20,7 +21,6 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import CatalogError
 
-pytestmark = pytest.mark.timeout(120)
 NOW = 1_800_000_000
 NAME = bytes(32)
 
@@ -128,7 +128,7 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
     assert re.search(r"version 1 .*signed 2 times", problems(member))
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
     await until(lambda: re.search(r"signed.*node's publisher key", problems(head)))
-    before = member.driver.swarm.gossip.beacons.get("qwen")
+    before = head.driver.swarm.gossip.beacons.get("qwen")
     Heartbeat(head.node.publisher, head.driver, key).say(int(time.time()) + 20)
     assert head.driver.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"
 
@@ -160,11 +160,9 @@ async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, fleet, c
 async def test_a_catalog_that_cannot_be_read_ends_no_daemon(head, checkpoints, monkeypatch):
     await head.publish("qwen", next(checkpoints))
 
-    def unreadable(_):
-        raise CatalogError("disk I/O error")
-
+    unreadable = Mock(side_effect=CatalogError("disk I/O error"))
     monkeypatch.setattr(head.node.publisher, "newest_made", unreadable)
     saying = asyncio.create_task(Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).run())
-    await asyncio.sleep(0.1)
+    await until(lambda: unreadable.called)
     assert not saying.done()
     saying.cancel()

@@ -9,10 +9,10 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.little_room import keep_little, take_little
 from support.raw_member import RawMember
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 from support.versions import Publisher, key_of, node_record
 
-from patchswarm.daemon.net import control_connection
+from patchswarm.daemon.net import bans, control_connection
 from patchswarm.daemon.net.bans import FORGIVEN_S, BanList
 from patchswarm.protocol.gossip import anti_entropy, node_table, state
 from patchswarm.protocol.swarm import message_limit
@@ -45,7 +45,6 @@ from patchswarm.protocol.wire.messages import (
 )
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = pytest.mark.timeout(90)
 NAME, ATTEMPT = bytes(32), bytes(16)
 
 
@@ -204,7 +203,9 @@ async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, ho
     assert len(head.driver.swarm.gossip._early) == 50
 
 
-async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints):
+async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints, monkeypatch):
+    for limit in ("FIRST_S", "LAST_S"):
+        monkeypatch.setattr(bans, limit, PATIENCE_S)
     await hostile.greet()
     hostile.raw(bytes(4))
     assert await hostile.hung_up()
@@ -212,6 +213,7 @@ async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hosti
     again = again_as(hostile)
     await again.dial()
     assert await again.hear(Hello) is None, "it is not even greeted"
+    monkeypatch.setattr(bans, "FIRST_S", 100 * MS)
     await until(lambda: not head.driver.handshaker.bans.is_banned(hostile.own.node_public_key, time.monotonic()))
     later = again_as(hostile)
     await later.dial()
@@ -256,31 +258,33 @@ async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, check
     for number in range(asked):
         hostile.say(Request(number, NAME))
     for _ in range(asked):
-        assert await hostile.hear(Reject, 30) is not None
+        assert await hostile.hear(Reject) is not None
     assert time.monotonic() - began_s > 200 / (message_limit.RATE / message_limit.REFUSAL)
     queues = [peer.uploader for peer in head.driver.peers.by_number.values()]
     assert sum(each._plain.qsize() + each._secure.qsize() for each in queues) == 0
     assert await lives_on(head, fleet, checkpoints)
 
 
-async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, hostile, checkpoints, monkeypatch):
+async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, root, checkpoints, monkeypatch):
     keep_little(monkeypatch)
     monkeypatch.setattr(message_limit, "PING", 0.0)
+    hostile = await RawMember(head, root / "hostile").dial()  # only a new connection gets the small buffer
     await hostile.greet()
     take_little(hostile.writer)
     hostile.reader._transport.pause_reading()
     for number in range(200_000):
         if not head.driver.peers.by_number:
             break
-        hostile.say(Ping(number))
+        hostile.say(Ping(2**40 + number))
         if number % 100 == 0:
             await asyncio.sleep(0)
     await until(lambda: not head.driver.peers.by_number)
+    await hostile.close()
     assert await lives_on(head, fleet, checkpoints)
 
 
 async def test_object_flood_costs_its_sender_the_link(head, hostile, monkeypatch):
-    monkeypatch.setattr(anti_entropy, "TAKE_BYTES", 20_000)
+    monkeypatch.setattr(anti_entropy, "TAKE_BYTES", 2000)  # the flood may be spread over several seconds
     await hostile.greet()
     for _ in range(100):
         hostile.say(Object(ObjectKind.NODE, hostile.record()))

@@ -14,6 +14,7 @@ from daemon.nodes import free_port, make_head
 from daemon.single import Single
 from support.checkpoints import model, write
 from support.local_service import MemoryService
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.api import auth
 from patchswarm.daemon.api.auth import Right
@@ -21,7 +22,6 @@ from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.config.home import TOKENS, read_token
 from patchswarm.daemon.errors import ConfigError, HomeError, RefusedError
 
-pytestmark = pytest.mark.timeout(60)
 READ, PUBLISH, ADMIN = "reading-and-leasing", "publishing-as-well", "all-that-there-is"
 RAISES = [  # what each right is for, and one request that takes it
     ("GET", "/v1/streams", Right.READ),
@@ -50,11 +50,13 @@ def ask(connection, method, path, token="", body=None):
 
 
 async def over_tcp(running, *request, **options):
-    return await asyncio.to_thread(ask, http.client.HTTPConnection(*running.tcp, timeout=10), *request, **options)
+    return await asyncio.to_thread(
+        ask, http.client.HTTPConnection(*running.tcp, timeout=PATIENCE_S), *request, **options
+    )
 
 
 async def over_unix(running, *request):
-    connection = http.client.HTTPConnection("localhost", timeout=10)
+    connection = http.client.HTTPConnection("localhost", timeout=PATIENCE_S)
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.connect(os.fspath(running.socket))
     return await asyncio.to_thread(ask, connection, *request)

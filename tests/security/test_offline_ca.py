@@ -19,7 +19,6 @@ from patchswarm.protocol.wire.manifest import Issuer, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind, Renewed
 from patchswarm.protocol.wire.signatures import peek, sign
 
-pytestmark = pytest.mark.timeout(120)
 NOW = dt.datetime.now(dt.UTC)
 
 

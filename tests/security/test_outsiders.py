@@ -9,7 +9,8 @@ import ssl
 import msgspec
 import pytest
 from daemon.nodes import UTC_NOW, Head, make_head, make_member
-from support.timing import until
+from support.raw_member import RawMember
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
@@ -20,8 +21,7 @@ from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.data_frames import encode_preamble
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token
 from patchswarm.protocol.wire.framing import encode_frame
-
-pytestmark = pytest.mark.timeout(60)
+from patchswarm.protocol.wire.messages import Hello
 
 
 def identity_of(head, root, **options):
@@ -35,14 +35,14 @@ def place(head):
 
 async def answered(head, context=None, said=b""):
     """What the daemon says to this connection before it ends it; nothing it may know of the cluster."""
-    try:
-        async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):  # outside, because TimeoutError is an OSError
+        try:
             reader, writer = await asyncio.open_connection(*place(head), ssl=context)
             with contextlib.closing(writer):
                 writer.write(said)
                 return await reader.read()
-    except (OSError, asyncio.IncompleteReadError):
-        return b""
+        except (OSError, asyncio.IncompleteReadError):
+            return b""
 
 
 def unchanged(head):
@@ -81,11 +81,12 @@ async def test_outsider_with_an_expired_certificate_hears_nothing(head, root):
 
 async def test_certificate_with_an_expired_membership_is_no_way_in_either(head, root):
     """The membership is judged by itself: a renewed certificate beside an old membership opens nothing."""
-    late = identity_of(head, root / "late", now=UTC_NOW - dt.timedelta(days=89, hours=23, minutes=59, seconds=58))
-    _, writer = await asyncio.open_connection(*place(head), ssl=late.client_tls())
-    await until(lambda: (late.not_after - dt.datetime.now(dt.UTC)).total_seconds() < -1)
+    late = await RawMember(head, root / "late").dial()
+    _, expired = head.identity.issuing.issue(late.own.node_public_key, UTC_NOW - dt.timedelta(days=91))
+    late.say(Hello(1, late.record(membership=expired)))
+    assert await late.hung_up()
     await until(lambda: unchanged(head))
-    writer.close()
+    await late.close()
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,7 @@ async def test_certificate_with_an_expired_membership_is_no_way_in_either(head, 
     ids=["http", "zeros", "ssh", "a frame without TLS", "half a handshake"],
 )
 async def test_plaintext_on_the_port_is_hung_up_on(head, said, monkeypatch):
-    monkeypatch.setattr(listener, "FIRST_BYTES_S", 0.5)
+    monkeypatch.setattr(listener, "FIRST_BYTES_S", 500 * MS)
     assert await answered(head, None, said) == b""
     assert unchanged(head)
 
@@ -114,7 +115,7 @@ async def join(token, root):
 
 
 async def test_token_replayed_lets_nobody_in(head, root):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600)
     await join(token, root / "first")
     with pytest.raises(RefusedError, match="used already"):
         await join(token, root / "second")
@@ -122,7 +123,7 @@ async def test_token_replayed_lets_nobody_in(head, root):
 
 
 async def test_token_guessed_lets_nobody_in(head, root):
-    token = decode_token(enrollment.invite(head.home, head.identity, head.config, ttl_s=60))
+    token = decode_token(enrollment.invite(head.home, head.identity, head.config, ttl_s=600))
     guess = encode_token(msgspec.structs.replace(token, secret=secrets.token_bytes(32)))
     with pytest.raises(RefusedError, match="token is unknown"):
         await join(guess, root / "x")
@@ -149,7 +150,7 @@ async def test_lane_guessed_opens_nothing(head, fleet):
 
 async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head, fleet):
     await fleet()
-    await until(lambda: head.driver.peers.by_number)
+    await until(lambda: list(head.driver.swarm.connected()))
     desk, (peer,) = head.driver.peers.pool, head.driver.peers.by_number.values()
     offers = []
     peer.send = offers.append
@@ -178,7 +179,7 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
         except TimeoutError:
             gone.append((host, number))
 
-    async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
         staying = [tasks.create_task(stay("198.51.100.1", 0))]
         for number in range(5):
             staying += [tasks.create_task(stay(host, number)) for host in ("203.0.113.8", "203.0.113.9")]
@@ -197,7 +198,7 @@ async def test_strangers_that_join_for_ever_keep_nobody_out(head, fleet, root, m
     await until(lambda: len(head.driver.handshaker.joiners) == 2)
     member = await fleet()
     await until(lambda: list(member.driver.swarm.connected()))
-    await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=60), root / "joiner")
+    await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=600), root / "joiner")
     for _, writer in held:
         writer.transport.abort()
     await until(lambda: not head.driver.handshaker.joiners)

@@ -19,7 +19,6 @@ from patchswarm.protocol.wire.manifest import Header, Manifest, ManifestPart, St
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import object_digest, sign
 
-pytestmark = pytest.mark.timeout(120)
 LAST = 2**63 - 1
 
 
@@ -58,6 +57,7 @@ async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, 
     heir = await fleet("heir", listen=f"127.0.0.1:{free_port()}")
     other = await fleet("other")
     await asyncio.gather(heir.committed("qwen", 1), other.committed("qwen", 1))
+    await until(lambda: heir.driver.node in other.driver.swarm.gossip.nodes)
     ca_key = head.identity.ca_key
 
     await head.stop()

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from daemon.single import Single
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.api.routes import admin as local
 from patchswarm.daemon.client.errors import InvalidRequestError
@@ -13,9 +13,8 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Revocation
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = pytest.mark.timeout(120)
-WITHIN_S = 5.0
-"""How soon a revocation is obeyed, on a busy machine."""
+WITHIN_S = 20_000 * MS
+"""How soon a revocation is obeyed, on a busy machine. An unneeded connection would last longer."""
 
 
 def linked(one, two):

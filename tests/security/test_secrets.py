@@ -4,18 +4,15 @@ import base64
 import stat
 from pathlib import Path
 
-import pytest
 from daemon.nodes import make_head
-from local_fleet import LocalFleet
+from local_fleet import LocalFleet, Node
 from support.checkpoints import model, write
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.pki import ca, identity, tls
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.keyfiles import read_key
-
-pytestmark = pytest.mark.timeout(180)
 
 
 def forms(secret):
@@ -36,6 +33,12 @@ def secrets_of(home):
     return [form for secret in found for form in forms(secret)]
 
 
+async def stored_by(node):
+    """Stop a node, and return the bytes of its chunks."""
+    await node.stop()
+    return b"".join(path.read_bytes() for path in node.home.chunks.rglob("*") if path.is_file())
+
+
 def test_every_secret_of_a_home_is_its_owners_alone(root):
     made = make_head(root / "h")
     identity.write_issuer(
@@ -54,23 +57,26 @@ def test_what_holds_keys_does_not_print_them(root):
         assert not any(form in said.encode() for form in forms(key.private_bytes_raw()))
 
 
-@pytest.mark.real_start
 def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_path):
     with LocalFleet(root) as fleet:
-        head = fleet.add_head()
-        token = head.invite()
+        for name in ("head", "member"):
+            node = fleet.nodes[name] = Node(root, name, name)
+            node.daemon = ("env", *node.daemon)  # a real start: a forked process has its server's title
+        head, member = fleet.nodes.values()
+        head.init()
         config = head.home / "config.toml"
         config.write_text(config.read_text().replace('# level = "info"', 'level = "debug"'))
         assert '\nlevel = "debug"' in config.read_text(), "it is asked to say everything"
-        head.stop()
         head.start()
-        member = fleet.add("member", "eu-west/b")
+        member.join(token := head.invite())
+        member.start()
         head.publish(write(tmp_path / "c", model(layers=1, width=64)), "qwen")
-        assert member.client.wait("qwen", 1, 60) is not None
+        assert member.client.wait("qwen", 1, PATIENCE_S) is not None
         said = b"".join(node.log.read_bytes() for node in (head, member))
         titles = b"".join(
             Path(f"/proc/{node.pid}/{name}").read_bytes() for node in (head, member) for name in ("cmdline", "comm")
         )
+        assert all(bytes(node.home) in titles for node in (head, member))
         for secret in [*secrets_of(head.home), *secrets_of(member.home), token.encode()]:
             assert secret not in said
             assert secret not in titles
@@ -83,9 +89,9 @@ async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, flee
     await member.committed("qwen", 1)
     await until(lambda: len(member.catalog.objects()) >= len(head.catalog.objects()))
     said = b"".join(data for _, _, data in member.catalog.objects())
-    chunks = b"".join(path.read_bytes() for path in member.home.chunks.rglob("*") if path.is_file())
     manifest = member.driver.swarm.gossip.head_digest("qwen")
     layout = (await member.node.replicas["qwen"].metadata.layout_of(manifest)).encode()
+    chunks = await stored_by(member)
     home = Home.at(head.home.root).root
     for path in (home, home.parent, next(checkpoints).parent):
         for text in (said, chunks, layout):
@@ -101,7 +107,7 @@ async def test_what_lies_in_a_cache_or_crosses_a_lane_cannot_be_read(head, fleet
     member = await fleet()
     await member.committed("qwen", 1)
     plain = (directory / "model.safetensors").read_bytes()
-    sealed = b"".join(path.read_bytes() for path in member.home.chunks.rglob("*") if path.is_file())
+    sealed = await stored_by(member)
     assert sealed
     for at in range(0, len(plain) - 16, 4096):
         assert plain[at : at + 16] not in sealed

@@ -1,16 +1,14 @@
 """Whose delta checks the fleet believes, and for how long."""
 
-import asyncio
 import datetime as dt
 from functools import partial
 
 import pytest
-from click.testing import CliRunner
 from daemon.nodes import UTC_NOW
 from daemon.single import Single
-from support.timing import until
+from security.command import run
+from support.timing import MS, until
 
-from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.pki import ca
 from patchswarm.daemon.pki.issuers import invite_of, invite_to_renew
@@ -25,12 +23,7 @@ A, B, C = (CheckResult(bytes([number]) * 16, b"\3") for number in range(3))
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(fleet_service, "_EXPIRY_S", 0.02)
-
-
-async def run(node, *words):
-    environment = {"PATCHSWARM_HOME": str(node.home.root), "PATCHSWARM_SOCKET": str(node.config.local.socket)}
-    return await asyncio.to_thread(CliRunner().invoke, main, words, env=environment)
+    monkeypatch.setattr(fleet_service, "_EXPIRY_S", 20 * MS)
 
 
 def vouched(node):
@@ -46,7 +39,7 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
     token = (await run(head, "invite", "--uses", "5")).stdout.strip()
     invite = decode_token(token).invite.hex()
     for verb, name in ("grant", token), ("withdraw", invite), ("grant", invite):
-        assert (await run(head, "vouch", verb, name)).exit_code == 0
+        assert (await run(head, "vouch", verb, name)).returncode == 0
         assert (invite in (await run(head, "vouch", "list")).stdout) == (verb == "grant")
     with monkeypatch.context() as patch:
         patch.setattr(ca, "issue", partial(ca.issue, invite=decode_token(token).invite))

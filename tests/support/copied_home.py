@@ -1,5 +1,6 @@
 """Run a second daemon on a copy of a home."""
 
+import contextlib
 import shutil
 
 import msgspec
@@ -9,9 +10,15 @@ from daemon.single import Single
 from patchswarm.daemon.config.home import Home
 
 
+def _copy_unless_gone(source, target):
+    with contextlib.suppress(FileNotFoundError):  # the daemon runs, and may have renamed a temporary file
+        shutil.copy2(source, target)
+
+
 def copy_of(node, root, *, seeds):
     """Another daemon on a copy of the node's home."""
-    shutil.copytree(node.home.root, root, ignore=shutil.ignore_patterns("*.sock", "*.shm", "lock", "s"))
+    ignored = shutil.ignore_patterns("*.sock", "*.shm", "lock", "s")
+    shutil.copytree(node.home.root, root, ignore=ignored, copy_function=_copy_unless_gone)
     config = node.config
     replace = msgspec.structs.replace
     listen = f"127.0.0.1:{free_port()}" if config.node.listen else ""

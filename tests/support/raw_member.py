@@ -5,6 +5,7 @@ import contextlib
 import time
 
 from daemon.nodes import Head, make_member
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
@@ -28,13 +29,13 @@ class RawMember:
         self.reader, self.writer = await asyncio.open_connection(host, int(port), ssl=self.own.client_tls())
         return self
 
-    def record(self, *, site="b", addresses=(), incarnation=bytes(16)):
+    def record(self, *, site="b", addresses=(), incarnation=bytes(16), membership=None):
         """A new record of its own, dated now."""
 
         self.serial += 1
         serial = (int(time.time()) << SERIAL_BITS) + self.serial
         own = self.own
-        record = NodeRecord(own.node_public_key, incarnation, serial, site, addresses, (), own.membership)
+        record = NodeRecord(own.node_public_key, incarnation, serial, site, addresses, (), membership or own.membership)
         return sign(record, own.node_key)
 
     def say(self, *messages):
@@ -50,9 +51,9 @@ class RawMember:
         assert await self.hear(Hello) is not None, "the head has hung up"
         return self
 
-    async def hear(self, kind, within_s=10.0):
+    async def hear(self, kind):
         """The next message of this kind; other ones are skipped. None once the head has hung up."""
-        async with asyncio.timeout(within_s):
+        async with asyncio.timeout(PATIENCE_S):
             while True:
                 for at, message in enumerate(self.heard):
                     if isinstance(message, kind):
@@ -67,13 +68,13 @@ class RawMember:
                     return None
                 self.heard += map(decode_message, self.decoder.feed(data))
 
-    async def hung_up(self, within_s=10.0):
+    async def hung_up(self):
         """Whether the head ends the connection."""
 
         class Never:
             pass
 
-        return await self.hear(Never, within_s) is None
+        return await self.hear(Never) is None
 
     def pong(self, ping):
         self.say(Pong(ping.stamp))
